@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result};
 use benches::generate::{Generator, Request, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::process::Server;
-use benches::send::send_steps;
+use benches::send::send_write_requests;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 
@@ -64,15 +64,15 @@ fn run_benchmark(binary: &str, series_count: usize) -> Result<()> {
     };
     let mut generator = Generator::new(&shape);
     let mut steps: Vec<Vec<Request>> = Vec::new();
-    while let Some(step) = generator.next_step() {
+    while let Some(step) = generator.next_scrape_requests() {
         steps.push(step);
     }
 
-    send_steps(&address, "/api/v1/write", &steps, 4)?;
+    send_write_requests(&address, "/api/v1/write", &steps, 4)?;
     std::thread::sleep(MEMORY_POLLS.0);
     let loaded_bytes = report_memory("with a few samples each")?;
 
-    send_steps(&address, "/api/v1/write", &[generator.next_stale_step()], 4)?;
+    send_write_requests(&address, "/api/v1/write", &[generator.next_stale_marker_requests()], 4)?;
     for poll in 1..=MEMORY_POLLS.1 {
         std::thread::sleep(MEMORY_POLLS.0);
         let current_bytes = report_memory(&format!(

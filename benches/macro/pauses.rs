@@ -39,7 +39,7 @@ struct Fixture {
     clock: SystemClock,
 }
 
-fn series_labels(i: usize) -> Labels {
+fn synthetic_series_labels(i: usize) -> Labels {
     let target = i / SERIES_PER_TARGET;
     let series = i % SERIES_PER_TARGET;
     Labels::from_pairs([
@@ -57,7 +57,7 @@ impl Fixture {
         self.now_ms.load(Ordering::Relaxed) as i64
     }
 
-    fn advance_time(&self, ms: i64) {
+    fn advance_simulated_time(&self, ms: i64) {
         self.now_ms.fetch_add(ms as u64, Ordering::Relaxed);
     }
 
@@ -67,7 +67,7 @@ impl Fixture {
 
     /// Builds a log entry with `plan` and applies it to the shard. Returns `false` if the entry is
     /// empty, so that there is nothing to apply.
-    fn commit_entry(&self, plan: impl FnOnce(&Shard) -> Result<Vec<u8>>) -> Result<bool> {
+    fn plan_and_apply_log_entry(&self, plan: impl FnOnce(&Shard) -> Result<Vec<u8>>) -> Result<bool> {
         let mut next_index = self.next_index.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = plan(&self.shard)?;
         if !entry.is_empty() {
@@ -84,7 +84,10 @@ impl Fixture {
             tenant: Some(TenantId::anonymous()),
             series: series
                 .clone()
-                .map(|i| ShardSeries::New { labels: series_labels(i), key: (i / SERIES_PER_TARGET) as u64 })
+                .map(|i| ShardSeries::New {
+                    labels: synthetic_series_labels(i),
+                    key: (i / SERIES_PER_TARGET) as u64,
+                })
                 .collect(),
             ends: (1..=series.len() as u32).map(|end| (end, 0)).collect(),
             samples: vec![Sample { timestamp, value }; series.len()],
@@ -94,15 +97,15 @@ impl Fixture {
         };
 
         let batch = Arc::new(batch);
-        self.commit_entry(|shard| {
-            let plan = shard.plan_entry(&[Arc::clone(&batch)], timestamp);
+        self.plan_and_apply_log_entry(|shard| {
+            let plan = shard.plan_raft_write_entry(&[Arc::clone(&batch)], timestamp);
             ensure!(!matches!(plan.verdicts[..], [PlannedBatch::Rejected(_)]), "the write was rejected");
             Ok(plan.entry)
         })?;
         Ok(())
     }
 
-    fn count_samples(&self, matcher: Matcher) -> Result<usize> {
+    fn count_matching_samples(&self, matcher: Matcher) -> Result<usize> {
         let reader = self.shard.series_reader();
         let mut series = reader.select(&self.build_select_request(vec![matcher], TimeRange::ALL))?;
         let mut data = SeriesData::default();
@@ -114,7 +117,7 @@ impl Fixture {
     }
 
     /// Runs `work`, and prints its duration and the highest read and write latency during it.
-    fn measure_stalls(&self, title: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    fn measure_read_and_write_stalls(&self, title: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
         let is_finished = AtomicBool::new(false);
         let probe = |operation: &(dyn Fn(u64) -> Result<()> + Sync)| -> Result<Duration> {
             let mut longest = Duration::ZERO;
@@ -132,12 +135,13 @@ impl Fixture {
 
         let started = self.clock.monotonic_time();
         let (reads, writes) = std::thread::scope(|scope| -> Result<(Duration, Duration)> {
-            let reads =
-                scope.spawn(|| probe(&|_| self.count_samples(Matcher::equal("path", "/probe")).map(|_| ())));
+            let reads = scope.spawn(|| {
+                probe(&|_| self.count_matching_samples(Matcher::equal("path", "/probe")).map(|_| ()))
+            });
             let writes = scope.spawn(|| {
                 probe(&|n| {
-                    self.advance_time(1);
-                    self.write_probe_sample(n as f64)
+                    self.advance_simulated_time(1);
+                    self.write_latency_probe_sample(n as f64)
                 })
             });
 
@@ -159,7 +163,7 @@ impl Fixture {
         Ok(())
     }
 
-    fn write_probe_sample(&self, value: f64) -> Result<()> {
+    fn write_latency_probe_sample(&self, value: f64) -> Result<()> {
         let timestamp = self.simulated_now_ms();
         let probe = Labels::from_pairs([("__name__", "probe"), ("job", "probe"), ("path", "/probe")])?;
         let batch = Arc::new(ShardBatch {
@@ -171,7 +175,9 @@ impl Fixture {
             max_timestamp: i64::MAX,
             ..ShardBatch::default()
         });
-        self.commit_entry(|shard| Ok(shard.plan_entry(&[Arc::clone(&batch)], timestamp).entry))?;
+        self.plan_and_apply_log_entry(|shard| {
+            Ok(shard.plan_raft_write_entry(&[Arc::clone(&batch)], timestamp).entry)
+        })?;
         Ok(())
     }
 
@@ -182,7 +188,7 @@ impl Fixture {
     }
 }
 
-fn run_benchmark(series: usize) -> Result<()> {
+fn run_shard_stall_benchmark(series: usize) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let store = Store::open(&dir.path().join("db"), StoreConfig::default(), &mut Registry::default())?;
     let shard = store.get_or_open_shard(ShardId(1), ReplicaId(1))?;
@@ -206,33 +212,38 @@ fn run_benchmark(series: usize) -> Result<()> {
     println!(
         "| work | s | longest read, ms | longest write, ms | memory then, MiB |\n|---|---:|---:|---:|---:|"
     );
-    fixture.measure_stalls("none", || {
+    fixture.measure_read_and_write_stalls("none", || {
         std::thread::sleep(Duration::from_secs(1));
         Ok(())
     })?;
 
-    fixture.measure_stalls("new series", || write_all_series(1.0))?;
-    fixture.measure_stalls("flush of new series", || Ok(fixture.shard.flush().map(|_| ())?))?;
-    fixture.advance_time(MINUTE);
-    fixture.measure_stalls("a sample to each", || write_all_series(2.0))?;
-    fixture.advance_time(61 * MINUTE);
-    fixture.measure_stalls("tiles of an hour ago are closed", || write_all_series(3.0))?;
-    fixture.measure_stalls("flush", || Ok(fixture.shard.flush().map(|_| ())?))?;
+    fixture.measure_read_and_write_stalls("new series", || write_all_series(1.0))?;
+    fixture
+        .measure_read_and_write_stalls("flush of new series", || Ok(fixture.shard.flush().map(|_| ())?))?;
+    fixture.advance_simulated_time(MINUTE);
+    fixture.measure_read_and_write_stalls("a sample to each", || write_all_series(2.0))?;
+    fixture.advance_simulated_time(61 * MINUTE);
+    fixture.measure_read_and_write_stalls("tiles of an hour ago are closed", || write_all_series(3.0))?;
+    fixture.measure_read_and_write_stalls("flush", || Ok(fixture.shard.flush().map(|_| ())?))?;
 
-    fixture.measure_stalls("query of all", || {
+    fixture.measure_read_and_write_stalls("query of all", || {
         let job = Matcher::new("job", model::MatchOp::NotEqual, "probe")?;
-        ensure!(fixture.count_samples(job)? == 3 * series, "the query must return every sample");
+        ensure!(fixture.count_matching_samples(job)? == 3 * series, "the query must return every sample");
         Ok(())
     })?;
-    fixture.measure_stalls("query that tries an expression on each value", || {
+    fixture.measure_read_and_write_stalls("query that tries an expression on each value", || {
         ensure!(
-            fixture.count_samples(Matcher::new("path", model::MatchOp::Regex, "/api/.*/thing/.*7.*7")?)? > 0,
+            fixture.count_matching_samples(Matcher::new(
+                "path",
+                model::MatchOp::Regex,
+                "/api/.*/thing/.*7.*7"
+            )?)? > 0,
             "the regex must match some series"
         );
         Ok(())
     })?;
 
-    fixture.measure_stalls("values of a label of all, in an hour", || {
+    fixture.measure_read_and_write_stalls("values of a label of all, in an hour", || {
         let range =
             TimeRange { after: fixture.simulated_now_ms() - 60 * MINUTE, until: fixture.simulated_now_ms() };
         let found = fixture.shard.series_reader().label_values(
@@ -244,17 +255,18 @@ fn run_benchmark(series: usize) -> Result<()> {
         Ok(())
     })?;
 
-    fixture.measure_stalls("status", || {
+    fixture.measure_read_and_write_stalls("status", || {
         ensure!(fixture.store.tsdb_status(&TenantId::anonymous(), 10)?.series as usize > series, "series");
         Ok(())
     })?;
-    fixture
-        .measure_stalls("snapshot", || Ok(fixture.store.create_checkpoint(&dir.path().join("copy"))?))?;
+    fixture.measure_read_and_write_stalls("snapshot", || {
+        Ok(fixture.store.create_checkpoint(&dir.path().join("copy"))?)
+    })?;
 
     // A third of the targets go stale and are then deleted.
     let stale_series = series / 3 / SERIES_PER_TARGET * SERIES_PER_TARGET;
-    fixture.advance_time(MINUTE);
-    fixture.measure_stalls("a third ends", || {
+    fixture.advance_simulated_time(MINUTE);
+    fixture.measure_read_and_write_stalls("a third ends", || {
         for first in (0..stale_series).step_by(SERIES_PER_ENTRY) {
             fixture.write_samples(
                 first..(first + SERIES_PER_ENTRY).min(stale_series),
@@ -267,39 +279,39 @@ fn run_benchmark(series: usize) -> Result<()> {
     let targets = (0..stale_series / SERIES_PER_TARGET).map(|t| format!("10.0.{}.{}:9100", t / 250, t % 250));
     let selectors: Vec<Vec<Matcher>> =
         targets.map(|target| vec![Matcher::equal("instance", target)]).collect();
-    fixture.measure_stalls("they are deleted", || {
+    fixture.measure_read_and_write_stalls("they are deleted", || {
         let delete = |shard: &Shard| {
-            Ok(shard.plan_delete(
+            Ok(shard.build_delete_samples_entry(
                 &TenantId::anonymous(),
                 &selectors,
                 TimeRange::ALL,
                 fixture.simulated_now_ms(),
             )?)
         };
-        ensure!(fixture.commit_entry(delete)?, "the deletion must match some series");
+        ensure!(fixture.plan_and_apply_log_entry(delete)?, "the deletion must match some series");
         Ok(())
     })?;
-    fixture.measure_stalls("they leave the disk", || {
+    fixture.measure_read_and_write_stalls("they leave the disk", || {
         fixture.shard.flush()?;
         fixture.shard.purge_deleted_samples()?;
         Ok(())
     })?;
 
-    fixture.advance_time(61 * MINUTE);
+    fixture.advance_simulated_time(61 * MINUTE);
     for first in (stale_series..series).step_by(SERIES_PER_ENTRY) {
         fixture.write_samples(first..(first + SERIES_PER_ENTRY).min(series), 4.0)?;
     }
 
     let evict = || {
         let idle_cutoff = fixture.simulated_now_ms() - 30 * MINUTE;
-        while fixture.commit_entry(|shard| {
-            Ok(shard.plan_evict_idle(idle_cutoff, 10_000, fixture.simulated_now_ms()))
+        while fixture.plan_and_apply_log_entry(|shard| {
+            Ok(shard.build_evict_idle_series_entry(idle_cutoff, 10_000, fixture.simulated_now_ms()))
         })? {}
         Ok(())
     };
-    fixture.measure_stalls("they are evicted", evict)?;
-    fixture.advance_time(MINUTE);
-    fixture.measure_stalls("they leave memory", || {
+    fixture.measure_read_and_write_stalls("they are evicted", evict)?;
+    fixture.advance_simulated_time(MINUTE);
+    fixture.measure_read_and_write_stalls("they leave memory", || {
         evict()?;
         fixture.shard.flush()?;
         fixture.compact_fully()?;
@@ -308,9 +320,9 @@ fn run_benchmark(series: usize) -> Result<()> {
         Ok(())
     })?;
 
-    fixture.advance_time(DAY + 3 * 60 * MINUTE);
-    fixture.measure_stalls("the day is sealed", || {
-        fixture.write_probe_sample(0.0)?;
+    fixture.advance_simulated_time(DAY + 3 * 60 * MINUTE);
+    fixture.measure_read_and_write_stalls("the day is sealed", || {
+        fixture.write_latency_probe_sample(0.0)?;
         fixture.compact_fully()?;
         fixture.shard.flush()?;
         fixture.compact_fully()
@@ -319,5 +331,7 @@ fn run_benchmark(series: usize) -> Result<()> {
 }
 
 fn main() -> Result<()> {
-    run_benchmark(std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(1_000_000))
+    run_shard_stall_benchmark(
+        std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(1_000_000),
+    )
 }

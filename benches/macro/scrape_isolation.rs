@@ -36,7 +36,7 @@ struct Responses {
     gzip_bomb: Vec<u8>,
 }
 
-fn build_responses() -> Result<Responses> {
+fn build_mock_target_responses() -> Result<Responses> {
     let mut body = String::from("# TYPE requests_total counter\n");
     for i in 0..SERIES_PER_TARGET {
         body.push_str(&format!(
@@ -133,7 +133,7 @@ fn query_sample_values(node: &Server, selector: &str) -> Result<Vec<f64>> {
 }
 
 async fn run_benchmark(binary: &str, round_s: u64) -> Result<()> {
-    let responses = Arc::new(build_responses()?);
+    let responses = Arc::new(build_mock_target_responses()?);
     let mut addresses = Vec::new();
     for _ in 0..HEALTHY_TARGETS + HOSTILE_TARGETS {
         let listener = TcpListener::bind("127.0.0.1:0").await?;

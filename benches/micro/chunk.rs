@@ -106,7 +106,7 @@ fn build_page(first_row: i64, rows: usize, builder: &mut PageBuilder) -> Vec<u8>
     let timestamps: Vec<i64> =
         (first_row..).take(rows).map(|row| 1_700_000_000_000 + 15_000 * row + row % 7).collect();
 
-    builder.begin_page(PageMeta::in_order(LogIndex(first_row.unsigned_abs())));
+    builder.begin_page(PageMeta::for_in_order_samples(LogIndex(first_row.unsigned_abs())));
     for slot in 0..64 {
         let values = generate_column(KINDS[slot as usize % KINDS.len()], rows, &mut rng);
         builder
@@ -120,7 +120,7 @@ fn build_page(first_row: i64, rows: usize, builder: &mut PageBuilder) -> Vec<u8>
     }
 
     let mut bytes = Vec::new();
-    builder.finish(&mut bytes).expect("a page with series");
+    builder.finish_page(&mut bytes).expect("a page with series");
     bytes
 }
 
@@ -135,7 +135,7 @@ fn bench_pages(c: &mut Criterion) {
     group.bench_function("read 64 series of 480", |b| {
         b.iter(|| {
             let reader = PageReader::open(black_box(&bytes)).expect("a page just built");
-            scratch.reset();
+            scratch.discard_decoded_columns();
             for index in 0..64 {
                 out.clear();
                 reader.read_series(index, TimeRange::ALL, &mut scratch, &mut out).expect("a page just built");
@@ -147,7 +147,7 @@ fn bench_pages(c: &mut Criterion) {
     group.bench_function("read 1 series of 480", |b| {
         b.iter(|| {
             let reader = PageReader::open(black_box(&bytes)).expect("a page just built");
-            scratch.reset();
+            scratch.discard_decoded_columns();
             out.clear();
             reader.read_series(31, TimeRange::ALL, &mut scratch, &mut out).expect("a page just built")
         });

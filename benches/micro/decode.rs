@@ -17,7 +17,7 @@ fn bench_remote_write(c: &mut Criterion) {
         batch_size: 2_000,
         seed: 7,
     };
-    let requests = Generator::new(&shape).next_step().unwrap_or_default();
+    let requests = Generator::new(&shape).next_scrape_requests().unwrap_or_default();
     let bodies: Vec<Vec<u8>> =
         requests.iter().map(|r| formats::snappy::decompress(&r.body, 0).unwrap_or_default()).collect();
     let samples: u64 = requests.iter().map(|r| r.samples).sum();

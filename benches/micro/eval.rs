@@ -60,7 +60,7 @@ impl SeriesSource for InMemorySource {
 
 /// Generates an in-memory source of counter series from a fixed seed, with ten series per
 /// `instance` label.
-fn generate_series_source() -> InMemorySource {
+fn generate_in_memory_counter_series() -> InMemorySource {
     let mut state = 7u64;
     let mut next_random = move || {
         state ^= state << 13;
@@ -94,9 +94,9 @@ fn generate_series_source() -> InMemorySource {
 }
 
 fn bench_evaluation(c: &mut Criterion) {
-    let source = generate_series_source();
-    let range = StepGrid::range(600_000, (SAMPLES - 1) * 15_000, 60_000);
-    let instant = StepGrid::instant((SAMPLES - 1) * 15_000);
+    let source = generate_in_memory_counter_series();
+    let range = StepGrid::for_range_query(600_000, (SAMPLES - 1) * 15_000, 60_000);
+    let instant = StepGrid::for_instant_query((SAMPLES - 1) * 15_000);
     let queries = [
         "requests_total",
         "rate(requests_total[5m])",
@@ -121,7 +121,7 @@ fn bench_evaluation(c: &mut Criterion) {
                     let budget = QueryBudget::unlimited();
                     let ctx = EvalContext {
                         is_instant: kind == "instant",
-                        ..EvalContext::for_range_query(TenantId::anonymous(), grid.end(), budget)
+                        ..EvalContext::for_range_query(TenantId::anonymous(), grid.last_step_time(), budget)
                     };
                     black_box(evaluate(&expr, grid, &source, &ctx).expect("the query evaluates"))
                 });
@@ -135,10 +135,10 @@ fn bench_evaluation(c: &mut Criterion) {
 /// the encoding of partial results. Measures the combined CPU cost of all nodes and the
 /// coordinating node.
 fn bench_distributed_evaluation(c: &mut Criterion) {
-    let source = generate_series_source();
+    let source = generate_in_memory_counter_series();
     let nodes: Vec<InMemorySource> =
         (0..4).map(|node| InMemorySource(source.0.iter().skip(node).step_by(4).cloned().collect())).collect();
-    let grid = StepGrid::range(600_000, (SAMPLES - 1) * 15_000, 60_000);
+    let grid = StepGrid::for_range_query(600_000, (SAMPLES - 1) * 15_000, 60_000);
 
     let mut group = c.benchmark_group("eval/parts");
     group.sample_size(10).measurement_time(Duration::from_secs(2));
@@ -151,17 +151,24 @@ fn bench_distributed_evaluation(c: &mut Criterion) {
         "topk(10, rate(requests_total[5m]))",
     ] {
         let expr = parse(query, &ParseOptions::ALL).expect("a valid query");
-        let ctx = EvalContext::for_range_query(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
+        let ctx = EvalContext::for_range_query(
+            TenantId::anonymous(),
+            grid.last_step_time(),
+            QueryBudget::unlimited(),
+        );
 
         group.bench_function(query, |b| {
             b.iter(|| {
                 let plan = distribute::plan_query(&expr, grid, &ctx, distribute::Pushdown::Everything)
                     .expect("a plan");
-                let mut merged = plan.empty_partial(&ctx.budget);
+                let mut merged = plan.empty_partial_result(&ctx.budget);
                 for node in &nodes {
                     let bytes =
-                        distribute::run_parts(plan.parts(), node, &ctx, 0).expect("a partial").encode();
-                    let partial = distribute::Partial::decode(&bytes, plan.parts(), &ctx.budget);
+                        distribute::evaluate_pushdowns(plan.pushed_down_subexpressions(), node, &ctx, 0)
+                            .expect("a partial")
+                            .encode();
+                    let partial =
+                        distribute::Partial::decode(&bytes, plan.pushed_down_subexpressions(), &ctx.budget);
                     merged.merge(partial.expect("the partial decodes")).expect("the partial results merge");
                 }
                 black_box(plan.evaluate_root(merged, &ctx).expect("the query evaluates"))

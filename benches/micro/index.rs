@@ -63,13 +63,13 @@ fn bench_lookups(c: &mut Criterion, name: &str, index: &dyn SeriesIndex) {
 
     let metric_series = index.select_series(&selectors[0].1).expect("the index is valid");
     group.bench_function("values of pod", |b| {
-        b.iter(|| index.find_terms_with_series(Terms::ValuesOf("pod"), None, &|_| true))
+        b.iter(|| index.find_label_names_or_values(Terms::ValuesOf("pod"), None, &|_| true))
     });
     group.bench_function("values of pod of one metric", |b| {
-        b.iter(|| index.find_terms_with_series(Terms::ValuesOf("pod"), Some(&metric_series), &|_| true))
+        b.iter(|| index.find_label_names_or_values(Terms::ValuesOf("pod"), Some(&metric_series), &|_| true))
     });
     group.bench_function("names of one metric", |b| {
-        b.iter(|| index.find_terms_with_series(Terms::Names, Some(&metric_series), &|_| true))
+        b.iter(|| index.find_label_names_or_values(Terms::Names, Some(&metric_series), &|_| true))
     });
 
     group.throughput(Throughput::Elements(metric_series.len()));
@@ -95,7 +95,7 @@ fn bench_index(c: &mut Criterion) {
     group.bench_function("seal", |b| {
         b.iter(|| {
             block.clear();
-            mem_index.seal_into(&mut block).expect("a small index");
+            mem_index.serialize_index_into(&mut block).expect("a small index");
         });
     });
     group.finish();

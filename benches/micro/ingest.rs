@@ -42,7 +42,7 @@ impl ShardWriter for DiscardingWriter {
 }
 
 fn new_router() -> Ingest {
-    let map = Arc::new(ArcSwap::from_pointee(ShardMap::new_initial(8)));
+    let map = Arc::new(ArcSwap::from_pointee(ShardMap::new_with_equal_key_ranges(8)));
     Ingest::new(
         Arc::new(DiscardingWriter),
         map,
@@ -52,7 +52,7 @@ fn new_router() -> Ingest {
     )
 }
 
-fn bench_routing(c: &mut Criterion) {
+fn bench_routing_to_shards(c: &mut Criterion) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else { return };
     for series in [10_000, 100_000] {
         let shape = WorkloadShape {
@@ -63,7 +63,7 @@ fn bench_routing(c: &mut Criterion) {
             batch_size: 2_000,
             seed: 7,
         };
-        let requests = Generator::new(&shape).next_step().unwrap_or_default();
+        let requests = Generator::new(&shape).next_scrape_requests().unwrap_or_default();
         let bodies: Vec<Vec<u8>> =
             requests.iter().map(|r| formats::snappy::decompress(&r.body, 0).unwrap_or_default()).collect();
         let decode = || {
@@ -121,5 +121,5 @@ fn bench_routing(c: &mut Criterion) {
     }
 }
 
-criterion_group!(benches, bench_routing);
+criterion_group!(benches, bench_routing_to_shards);
 criterion_main!(benches);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::generate::{Generator, WorkloadShape};
 use crate::process::Server;
 use crate::queries;
-use crate::send::{SendStats, send_steps_paced};
+use crate::send::{SendStats, send_write_requests_paced};
 
 /// The combined rate of all senders in the fixed-rate mode, in samples per second.
 const PACED_SAMPLES_PER_S: f64 = 250_000.0;
@@ -51,13 +51,13 @@ pub fn measure_write_latency(server: &Server, shape: &WorkloadShape, rounds: usi
     let mut measure_mode = |pace, load_steps: usize| -> Result<Value> {
         let mut totals = <[(SendStats, u64, f64); BACKGROUND_LOADS.len()]>::default();
         for round in 0..rounds {
-            let steps: Vec<_> = std::iter::from_fn(|| generator.next_step())
+            let steps: Vec<_> = std::iter::from_fn(|| generator.next_scrape_requests())
                 .take(BACKGROUND_LOADS.len() * load_steps)
                 .collect();
             for (load, steps) in
                 (round..).map(|load| load % BACKGROUND_LOADS.len()).zip(steps.chunks(load_steps))
             {
-                let write = || send_steps_paced(&server.address, "/api/v1/write", steps, 4, pace);
+                let write = || send_write_requests_paced(&server.address, "/api/v1/write", steps, 4, pace);
                 let steal_s = read_steal_seconds()?;
                 let (sent, query_count) = match BACKGROUND_LOADS[load].0 {
                     "beside_queries" => heavy.run_as_background_load(server, write)?,

@@ -102,18 +102,18 @@ impl Generator {
 
     /// Returns the remote write requests for the next scrape of all targets, or `None` after the
     /// last scrape.
-    pub fn next_step(&mut self) -> Option<Vec<Request>> {
-        (self.step < self.shape.steps).then(|| self.encode_step(None))
+    pub fn next_scrape_requests(&mut self) -> Option<Vec<Request>> {
+        (self.step < self.shape.steps).then(|| self.encode_next_scrape(None))
     }
 
     /// Returns the remote write requests for an extra scrape that marks every series as stale.
-    pub fn next_stale_step(&mut self) -> Vec<Request> {
-        self.encode_step(Some(STALE_NAN))
+    pub fn next_stale_marker_requests(&mut self) -> Vec<Request> {
+        self.encode_next_scrape(Some(STALE_NAN))
     }
 
     /// Advances all series by one step and encodes the samples. `value_override`, if set, replaces
     /// every sample value.
-    fn encode_step(&mut self, value_override: Option<f64>) -> Vec<Request> {
+    fn encode_next_scrape(&mut self, value_override: Option<f64>) -> Vec<Request> {
         let step_ms = self.shape.start_ms + self.step as i64 * self.shape.interval_ms;
         let load = 1.0 + 0.5 * (self.step as f64 / 40.0).sin();
         let mut requests = Vec::new();
@@ -129,7 +129,7 @@ impl Generator {
             let jitter = if target % 2 == 0 { 0 } else { (target * 7 + self.step as i64 * 3) % 7 - 3 };
             let timestamp = step_ms + target % 1000 * 10 + jitter;
 
-            series.advance_value(load, &mut self.rng);
+            series.generate_next_sample_value(load, &mut self.rng);
             encode_time_series(&mut raw, &series.labels, value_override.unwrap_or(series.value), timestamp);
             samples += 1;
 
@@ -147,7 +147,7 @@ impl Generator {
 }
 
 impl Series {
-    fn advance_value(&mut self, load: f64, rng: &mut Xorshift) {
+    fn generate_next_sample_value(&mut self, load: f64, rng: &mut Xorshift) {
         match self.kind {
             ValuePattern::Counter { rate } => {
                 self.value += (rate * load * (0.5 + rng.random_fraction())).round()
@@ -289,7 +289,7 @@ mod tests {
         let generate = || {
             let mut generator = Generator::new(&shape);
             let mut all_requests = Vec::new();
-            while let Some(requests) = generator.next_step() {
+            while let Some(requests) = generator.next_scrape_requests() {
                 all_requests.extend(requests);
             }
             all_requests

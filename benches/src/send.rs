@@ -41,19 +41,19 @@ impl SendStats {
 /// Sends `steps`, each the write requests of one scrape, to `path` at `address`. Requests at the
 /// same position in their steps use the same connection, so that the samples of each series arrive
 /// in order.
-pub fn send_steps(
+pub fn send_write_requests(
     address: &str,
     path: &str,
     steps: &[Vec<Request>],
     connections: usize,
 ) -> Result<SendStats> {
-    send_steps_paced(address, path, steps, connections, Duration::ZERO)
+    send_write_requests_paced(address, path, steps, connections, Duration::ZERO)
 }
 
-/// Like `send_steps`, but schedules one request every `pace`, rotating over the connections. An
-/// overdue request is sent immediately.
+/// Like `send_write_requests`, but schedules one request every `pace`, rotating over the
+/// connections. An overdue request is sent immediately.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
-pub fn send_steps_paced(
+pub fn send_write_requests_paced(
     address: &str,
     path: &str,
     steps: &[Vec<Request>],

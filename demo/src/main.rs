@@ -181,7 +181,7 @@ impl State {
     }
 }
 
-fn serve_request(stream: &TcpStream, body: &str) -> std::io::Result<()> {
+fn serve_metrics_request(stream: &TcpStream, body: &str) -> std::io::Result<()> {
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
     let mut lines = BufReader::new(stream).lines();
     let request = lines.next().transpose()?.unwrap_or_default();
@@ -235,7 +235,7 @@ fn main() -> std::io::Result<()> {
                     state.simulate_until(service, started.elapsed().as_secs_f64());
                     state.render_metrics(service)
                 };
-                if let Err(error) = serve_request(&stream, &body) {
+                if let Err(error) = serve_metrics_request(&stream, &body) {
                     eprintln!("{}: a request failed: {error}", service.job);
                 }
             }

@@ -26,7 +26,7 @@ const PERIOD_MS: i64 = 60_000;
 const ACTIVE_MS: i64 = 45_000;
 /// The `for` duration of the alerts.
 const FOR_MS: i64 = 15_000;
-/// The maximum delay of an alert's state change: two evaluation intervals (I23).
+/// The maximum delay of an alert's state change: two evaluation intervals.
 const MAX_DELAY_MS: i64 = 2 * INTERVAL_MS;
 /// The time within which the outcome of a notification is recorded, even on a busy machine.
 const LOG_DELAY_MS: i64 = 3_000;
@@ -69,7 +69,7 @@ struct Episode {
 
 impl Episode {
     /// Returns the cycle of `alert` that contains `time`: the last one that began at or before it.
-    fn containing_time(alert: i64, time: i64) -> Self {
+    fn alert_cycle_containing_time(alert: i64, time: i64) -> Self {
         Self { alert, begin: time - (time + alert * PERIOD_MS / ALERT_COUNT).rem_euclid(PERIOD_MS) }
     }
 
@@ -162,7 +162,7 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
     /// Returns the time, in Unix milliseconds, from which there are enough notifications to check:
     /// every alert has fired in a cycle that was observed from its start, and some alert has fired
     /// since the last outage.
-    pub fn earliest_check_time_ms(&self) -> i64 {
+    pub fn earliest_notification_check_time_ms(&self) -> i64 {
         let after_outages = self.outages.iter().map(|(_, end)| end + INTERVAL_MS + PERIOD_MS / ALERT_COUNT);
         after_outages.fold(self.created_ms + PERIOD_MS, i64::max) + FOR_MS + 2 * MAX_DELAY_MS
     }
@@ -188,7 +188,7 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
         for alert in 0..ALERT_COUNT {
             let evaluations = query_samples(address, &format!("plan{{n=\"{alert}\"}}"), until)?;
             let first_eval_time = evaluations.first().context("I22: a group was never evaluated")?.0;
-            self.check_evaluations(alert, &evaluations)?;
+            self.assert_recorded_at_every_eval_time(alert, &evaluations)?;
 
             let firing = query_samples(
                 address,
@@ -205,11 +205,16 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
 
             // Start with the alert's first full cycle; earlier ones were not observed from their
             // start.
-            let mut episode = Episode::containing_time(alert, first_eval_time).next();
+            let mut episode = Episode::alert_cycle_containing_time(alert, first_eval_time).next();
             while episode.begin < until {
                 if !self.overlaps_outage(episode.begin - INTERVAL_MS, episode.begin + PERIOD_MS) {
-                    check_firing_states(episode, &evaluations, &firing)?;
-                    self.check_notifications(episode, &notifications, until, &mut stats)?;
+                    assert_alert_fires_on_schedule(episode, &evaluations, &firing)?;
+                    self.assert_firing_and_resolved_notified_once(
+                        episode,
+                        &notifications,
+                        until,
+                        &mut stats,
+                    )?;
                 }
                 episode = episode.next();
             }
@@ -224,9 +229,9 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
 
     /// Checks that the recording rule stored the correct value at every evaluation time, except
     /// during outages.
-    fn check_evaluations(&self, alert: i64, evaluations: &[(i64, f64)]) -> Result<()> {
+    fn assert_recorded_at_every_eval_time(&self, alert: i64, evaluations: &[(i64, f64)]) -> Result<()> {
         for (time, value) in evaluations {
-            let expected = (time - Episode::containing_time(alert, *time).begin) as f64 / 1000.0;
+            let expected = (time - Episode::alert_cycle_containing_time(alert, *time).begin) as f64 / 1000.0;
             ensure!(
                 (value - expected).abs() < 1e-6,
                 "I22: group {alert} gave {value} at {time}, not {expected}"
@@ -246,7 +251,7 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
 
     /// Checks that one notification was sent when the alert fired in this cycle, and one when it
     /// resolved.
-    fn check_notifications(
+    fn assert_firing_and_resolved_notified_once(
         &self,
         episode: Episode,
         notifications: &[&Received],
@@ -322,7 +327,11 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
 
 /// Checks that the `ALERTS` series shows the alert as firing from the end of its `for` duration
 /// until it resolves, and at no other time.
-fn check_firing_states(episode: Episode, evaluations: &[(i64, f64)], firing: &BTreeSet<i64>) -> Result<()> {
+fn assert_alert_fires_on_schedule(
+    episode: Episode,
+    evaluations: &[(i64, f64)],
+    firing: &BTreeSet<i64>,
+) -> Result<()> {
     let Episode { alert, begin } = episode;
     for (time, _) in evaluations {
         let elapsed_ms = time - begin;
@@ -367,14 +376,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn episodes_recur_every_minute_at_different_offsets() {
+    fn alert_cycles_recur_every_minute_at_different_offsets() {
         let times: BTreeSet<i64> =
-            (0..ALERT_COUNT).map(|n| Episode::containing_time(n, 600_000).begin).collect();
+            (0..ALERT_COUNT).map(|n| Episode::alert_cycle_containing_time(n, 600_000).begin).collect();
         assert_eq!(times.len(), ALERT_COUNT as usize);
         for n in 0..ALERT_COUNT {
-            let episode = Episode::containing_time(n, 600_000);
+            let episode = Episode::alert_cycle_containing_time(n, 600_000);
             assert!((540_001..=600_000).contains(&episode.begin));
-            assert_eq!(Episode::containing_time(n, episode.next().begin - 1).begin, episode.begin);
+            assert_eq!(
+                Episode::alert_cycle_containing_time(n, episode.next().begin - 1).begin,
+                episode.begin
+            );
         }
     }
 
@@ -387,7 +399,7 @@ mod tests {
                 .iter()
                 .map(|(time, _)| *time)
                 .filter(|time| (from..to).contains(&(time - 100_500)));
-            check_firing_states(episode, &evaluations, &firing.collect())
+            assert_alert_fires_on_schedule(episode, &evaluations, &firing.collect())
         };
 
         assert!(

@@ -33,7 +33,7 @@ impl Clocks {
         Ok(clocks)
     }
 
-    fn setting_file(&self, node: usize) -> PathBuf {
+    fn faketime_file_path(&self, node: usize) -> PathBuf {
         self.dir.path().join(node.to_string())
     }
 
@@ -46,14 +46,14 @@ impl Clocks {
         // Replace the file atomically, because the node may read it at any time.
         let temp_path = self.dir.path().join(format!("{node}.new"));
         std::fs::write(&temp_path, format!("{setting}{rate}\n")).context("writing a clock")?;
-        std::fs::rename(temp_path, self.setting_file(node)).context("replacing a clock")
+        std::fs::rename(temp_path, self.faketime_file_path(node)).context("replacing a clock")
     }
 
     /// Returns the launch options that make a node use its fake clock.
     pub fn launch_options(&self, node: usize) -> LaunchOptions {
         let variables = [
             ("LD_PRELOAD", LIBRARY.to_owned()),
-            ("FAKETIME_TIMESTAMP_FILE", self.setting_file(node).display().to_string()),
+            ("FAKETIME_TIMESTAMP_FILE", self.faketime_file_path(node).display().to_string()),
             ("FAKETIME_NO_CACHE", "1".to_owned()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
             ("NO_FAKE_STAT", "1".to_owned()),

@@ -45,12 +45,16 @@ pub fn node_flags(name: &str, expect: usize, extra_flags: &[String]) -> Vec<Stri
 /// Starts a node on the data directory `data`. Returns the node, which is not ready yet, and its
 /// peer address.
 pub fn spawn_cluster_node(data: &Path, flags: &[String]) -> Result<(Node, String)> {
-    spawn_with_options(data, flags, &LaunchOptions::default())
+    spawn_cluster_node_with_options(data, flags, &LaunchOptions::default())
 }
 
 /// Starts a node with the given launch options. Returns the node and its peer address, like
 /// [`spawn_cluster_node`].
-fn spawn_with_options(data: &Path, flags: &[String], options: &LaunchOptions) -> Result<(Node, String)> {
+fn spawn_cluster_node_with_options(
+    data: &Path,
+    flags: &[String],
+    options: &LaunchOptions,
+) -> Result<(Node, String)> {
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let mut node = Node::spawn_with_options(data, &flags, options)?;
     let line = node.wait_for_log("listening for other nodes")?;
@@ -127,8 +131,8 @@ pub struct Options {
     /// Whether the cluster has alerts that fire and resolve on schedule, and a receiver for their
     /// notifications.
     pub alerts: bool,
-    /// Whether faults assert their latency bounds ([`Cluster::latency_bound`]). Only for tests that
-    /// run alone.
+    /// Whether injected faults assert their latency limits
+    /// ([`Cluster::timeout_for_latency_limit`]). Only for tests that run alone.
     pub timed: bool,
     /// Additional flags for all nodes.
     pub flags: Vec<String>,
@@ -269,7 +273,7 @@ impl Cluster {
 
     /// Returns the time that a test allows for an operation that is guaranteed within `limit`: that
     /// limit if [`Options::timed`] is set, otherwise a timeout that only detects a hang.
-    pub fn latency_bound(&self, limit: Duration) -> Duration {
+    pub fn timeout_for_latency_limit(&self, limit: Duration) -> Duration {
         if self.options.timed { limit } else { CLUSTER_TIMEOUT }
     }
 
@@ -315,7 +319,7 @@ impl Cluster {
     }
 
     /// Returns the configuration that every node's file starts with.
-    fn common_config(&self) -> String {
+    fn config_shared_by_all_nodes(&self) -> String {
         self.alerts.as_ref().map(Alerts::node_config).unwrap_or_default()
     }
 
@@ -325,7 +329,7 @@ impl Cluster {
     /// # Errors
     /// The node is not running, or rejects the file.
     pub fn write_and_reload_config(&self, index: usize, text: &str) -> Result<()> {
-        std::fs::write(self.config_path(index), self.common_config() + text)?;
+        std::fs::write(self.config_path(index), self.config_shared_by_all_nodes() + text)?;
         let (status, body) =
             self.running_node(index)?.client().fetch_status_and_body("POST", "/-/reload", &[], &[])?;
         ensure!(status == 200, "{text}: {status} {}", String::from_utf8_lossy(&body));
@@ -371,7 +375,7 @@ impl Cluster {
         let mut flags = node_flags(NAMES[index], self.len(), &extra_flags);
         let config = self.config_path(index);
         if !config.try_exists()? {
-            std::fs::write(&config, self.common_config() + &self.options.config)?;
+            std::fs::write(&config, self.config_shared_by_all_nodes() + &self.options.config)?;
         }
 
         for flag in flags.iter_mut().filter(|flag| *flag == "--config.file=/dev/null") {
@@ -381,7 +385,8 @@ impl Cluster {
             *flag = format!("--cluster.shards={}", self.options.shards);
         }
 
-        let (mut node, peer_address) = spawn_with_options(&self.data_dir(index), &flags, &launch)?;
+        let (mut node, peer_address) =
+            spawn_cluster_node_with_options(&self.data_dir(index), &flags, &launch)?;
         node.wait_for_http()?;
         if self.options.security.is_some() {
             node.address.clone_from(&self.addresses[index]);
@@ -428,7 +433,7 @@ impl Cluster {
     }
 
     /// Marks a node as stopped after its process has exited or was killed externally.
-    pub fn reap_node(&mut self, index: usize) -> Result<()> {
+    pub fn mark_exited_node_stopped(&mut self, index: usize) -> Result<()> {
         self.kill_node(index)
     }
 
@@ -562,7 +567,7 @@ impl Cluster {
 
     /// Returns the number of lines that each node's process has logged so far, for
     /// [`Cluster::find_log_line_after`].
-    pub fn log_positions(&mut self) -> Vec<usize> {
+    pub fn log_line_counts(&mut self) -> Vec<usize> {
         self.nodes.iter_mut().map(|node| node.as_mut().map_or(0, |node| node.read_log().len())).collect()
     }
 

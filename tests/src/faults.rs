@@ -76,11 +76,11 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::PowerCutAll => cut_power_and_restart(s, &all_nodes),
         Fault::PowerCutSlowDisks => {
             let traced = all_nodes.iter().map(|node| {
-                SyscallInjector::attach_to_process(s.cluster.running_node(*node)?.pid(), SLOW_FSYNC)
+                SyscallInjector::attach_strace_to_process(s.cluster.running_node(*node)?.pid(), SLOW_FSYNC)
             });
             let injectors = traced.collect::<Result<Vec<SyscallInjector>>>()?;
             for injector in &injectors {
-                wait_for_injections(s, injector, 2)?;
+                wait_for_injected_syscalls(s, injector, 2)?;
             }
             wait_for_load_progress(s)?;
             cut_power_and_restart(s, &all_nodes)
@@ -103,18 +103,18 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
             let condition = LinkCondition::with_delay(Duration::from_millis(75), Duration::from_millis(50));
             let links: Vec<(LinkEnd, LinkEnd)> =
                 all_nodes.iter().flat_map(|node| s.cluster.peer_links(*node)).collect();
-            links::degrade_links(s, &links, &condition, |counters| counters.delayed_bytes)
+            links::degrade_network_links(s, &links, &condition, |counters| counters.delayed_bytes)
         }
         Fault::NarrowLinks => {
             let slow = LinkCondition::with_delay(Duration::from_millis(300), Duration::ZERO);
             let condition = LinkCondition { bytes_per_second: Some(125_000), ..slow };
             let links = s.cluster.peer_links(other);
-            links::degrade_links(s, &links, &condition, |counters| counters.rate_limited_bytes)
+            links::degrade_network_links(s, &links, &condition, |counters| counters.rate_limited_bytes)
         }
         Fault::Resets => links::reset_peer_connections(s),
         Fault::TruncatedBodies => links::cut_client_connections(s),
-        Fault::FullDiskLeader => disks::fill_some_disks(s, &[leader]),
-        Fault::FullDiskQuorum => disks::fill_some_disks(s, &[leader, other]),
+        Fault::FullDiskLeader => disks::fill_disks_and_check_leader_handover(s, &[leader]),
+        Fault::FullDiskQuorum => disks::fill_disks_and_check_leader_handover(s, &[leader, other]),
         Fault::FullDiskAll => disks::fill_all_disks(s, &all_nodes),
         Fault::FsyncFails => disks::fail_fsyncs(s, leader, "fdatasync:error=EIO"),
         Fault::FsyncFailsOnce => disks::fail_fsyncs(s, leader, "fdatasync:error=EIO:when=1"),
@@ -124,10 +124,10 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::StaleDirectory => stale_directory::roll_back_data_dir(s, leader, other),
         Fault::SlowFsync => {
             let injector =
-                SyscallInjector::attach_to_process(s.cluster.running_node(leader)?.pid(), SLOW_FSYNC)?;
-            wait_for_injections(s, &injector, 3)?;
+                SyscallInjector::attach_strace_to_process(s.cluster.running_node(leader)?.pid(), SLOW_FSYNC)?;
+            wait_for_injected_syscalls(s, &injector, 3)?;
             wait_for_load_progress(s)?;
-            Ok(injector.injected_calls()? as u64)
+            Ok(injector.injected_fault_count()? as u64)
         }
         Fault::ClockAhead
         | Fault::ClockBehind
@@ -160,16 +160,16 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::KillRulerAtStore => alerting::kill_evaluating_node(s, Step::Store),
         Fault::KillRulerAtNote => alerting::kill_evaluating_node(s, Step::RecordCompletion),
         Fault::FreezeRuler => alerting::freeze_evaluating_node(s),
-        Fault::KillNotifierBefore => alerting::kill_notifier(s, false),
-        Fault::KillNotifierAfter => alerting::kill_notifier(s, true),
-        Fault::FreezeNotifier => alerting::freeze_notifier(s),
-        Fault::WrongClockNotifier => alerting::skew_notifier_clock(s),
+        Fault::KillNotifierBefore => alerting::kill_notifying_node(s, false),
+        Fault::KillNotifierAfter => alerting::kill_notifying_node(s, true),
+        Fault::FreezeNotifier => alerting::freeze_notifying_node(s),
+        Fault::WrongClockNotifier => alerting::skew_notifying_node_clock(s),
         Fault::SlowReceiver => {
-            alerting::degrade_receiver(s, ReceiverBehavior::Delayed(Duration::from_secs(3)))
+            alerting::inject_alert_receiver_fault(s, ReceiverBehavior::Delayed(Duration::from_secs(3)))
         }
-        Fault::FailingReceiver => alerting::degrade_receiver(s, ReceiverBehavior::Status(500)),
-        Fault::BusyReceiver => alerting::degrade_receiver(s, ReceiverBehavior::Busy(3)),
-        Fault::CuttingReceiver => alerting::degrade_receiver(s, ReceiverBehavior::Cut),
+        Fault::FailingReceiver => alerting::inject_alert_receiver_fault(s, ReceiverBehavior::Status(500)),
+        Fault::BusyReceiver => alerting::inject_alert_receiver_fault(s, ReceiverBehavior::Busy(3)),
+        Fault::CuttingReceiver => alerting::inject_alert_receiver_fault(s, ReceiverBehavior::Cut),
         Fault::BrokenTlsReceiver => alerting::break_receiver_tls(s),
         Fault::QuorumLossWithAlerts => quorum::lose_quorum_while_firing(s),
         Fault::RollingConfiguration => rollout::roll_out_and_revert_config(s),
@@ -191,7 +191,7 @@ fn pick_nodes_leading_most_and_fewest_shards(s: &Scenario) -> Result<(usize, usi
 
 /// Lets the load run for `min_ms` plus a seeded random time below `jitter_ms`.
 fn run_load_for(s: &mut Scenario, min_ms: u64, jitter_ms: usize) {
-    let extra_ms = s.random.next_below(jitter_ms) as u64;
+    let extra_ms = s.random.next_random_below(jitter_ms) as u64;
     s.load.run_for(Duration::from_millis(min_ms + extra_ms));
 }
 
@@ -222,7 +222,7 @@ fn check_write_rejected(s: &mut Scenario, node: usize) -> Result<()> {
         "I13: a write without a quorum must be rejected with 503 and Retry-After, naming the shard: {reply:?}"
     );
     ensure!(
-        elapsed < s.cluster.latency_bound(REJECTION_TIMEOUT),
+        elapsed < s.cluster.timeout_for_latency_limit(REJECTION_TIMEOUT),
         "I13: the write was rejected after {elapsed:?}"
     );
     Ok(())
@@ -336,7 +336,7 @@ fn terminate_with_frozen_peers(s: &mut Scenario, node: usize) -> Result<u64> {
     others.iter().try_for_each(|other| s.cluster.running_node(*other)?.send_signal("CONT"))?;
     stopped?;
     ensure!(
-        elapsed < s.cluster.latency_bound(SHUTDOWN_TIMEOUT),
+        elapsed < s.cluster.timeout_for_latency_limit(SHUTDOWN_TIMEOUT),
         "I11: a node with frozen peers exited {elapsed:?} after SIGTERM"
     );
 
@@ -368,8 +368,8 @@ fn run_load_until(
 
 /// Waits until strace has affected `count` system calls. Attaching takes a moment, during which
 /// writes continue.
-fn wait_for_injections(s: &Scenario, injector: &SyscallInjector, count: usize) -> Result<()> {
-    run_load_until(s, "strace affects system calls", |_| Ok(injector.injected_calls()? >= count))
+fn wait_for_injected_syscalls(s: &Scenario, injector: &SyscallInjector, count: usize) -> Result<()> {
+    run_load_until(s, "strace affects system calls", |_| Ok(injector.injected_fault_count()? >= count))
 }
 
 /// A fault that stays active while other faults are injected.
@@ -385,25 +385,25 @@ impl BackgroundFault {
     ///
     /// # Errors
     /// `fault` is none of these, or cannot be injected.
-    pub(crate) fn start_fault(s: &Scenario, fault: Fault) -> Result<Self> {
+    pub(crate) fn start_background_fault(s: &Scenario, fault: Fault) -> Result<Self> {
         let mut background = Self { fault, syscall_injectors: Vec::new(), delayed_bytes_at_start: 0 };
         match fault {
             Fault::SlowNetwork => {
-                background.delayed_bytes_at_start = s.cluster.proxy.total_counters().delayed_bytes;
+                background.delayed_bytes_at_start = s.cluster.proxy.total_traffic_counters().delayed_bytes;
                 let slow = LinkCondition::with_delay(Duration::from_millis(40), Duration::from_millis(30));
-                s.cluster.proxy.set_baseline(&slow);
+                s.cluster.proxy.set_baseline_link_faults(&slow);
             }
             Fault::SlowFsync => {
                 for node in 0..s.cluster.len() {
                     let pid = s.cluster.running_node(node)?.pid();
                     background
                         .syscall_injectors
-                        .push(SyscallInjector::attach_to_process(pid, "fdatasync:delay_enter=30000")?);
+                        .push(SyscallInjector::attach_strace_to_process(pid, "fdatasync:delay_enter=30000")?);
                 }
                 background
                     .syscall_injectors
                     .iter()
-                    .try_for_each(|traced| wait_for_injections(s, traced, 1))?;
+                    .try_for_each(|traced| wait_for_injected_syscalls(s, traced, 1))?;
             }
             Fault::ClockSteps => clocks::skew_all_clocks(s)?,
             other => anyhow::bail!("{other:?} cannot be a background fault"),
@@ -412,17 +412,17 @@ impl BackgroundFault {
     }
 
     /// Ends the background fault. Returns its kind and a count of its observed effects.
-    pub(crate) fn end_fault(self, s: &Scenario) -> Result<(Fault, u64)> {
+    pub(crate) fn end_background_fault(self, s: &Scenario) -> Result<(Fault, u64)> {
         let evidence = match self.fault {
             Fault::SlowNetwork => {
-                s.cluster.proxy.set_baseline(&LinkCondition::default());
-                s.cluster.proxy.total_counters().delayed_bytes - self.delayed_bytes_at_start
+                s.cluster.proxy.set_baseline_link_faults(&LinkCondition::default());
+                s.cluster.proxy.total_traffic_counters().delayed_bytes - self.delayed_bytes_at_start
             }
             Fault::ClockSteps => clocks::correct_all_clocks(s)?,
             _ => self
                 .syscall_injectors
                 .iter()
-                .map(|traced| Ok(traced.injected_calls()? as u64))
+                .map(|traced| Ok(traced.injected_fault_count()? as u64))
                 .sum::<Result<u64>>()?,
         };
         ensure!(evidence > 0, "{:?} had no observable effect", self.fault);

@@ -288,7 +288,7 @@ fn lowest_set_bit(bits: u128) -> u64 {
 }
 
 impl Read {
-    fn describe_read(&self) -> String {
+    fn format_reader_node_and_time(&self) -> String {
         format!(
             "reader {} queried node {} from {:?} to {:?}",
             self.reader, self.node, self.invoked, self.completed
@@ -331,7 +331,8 @@ pub fn find_violations(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
                     let gone = seen & !bits.get(round).copied().unwrap_or(0);
                     if gone != 0 {
                         let sample = (spec.id, round as u64, lowest_set_bit(gone));
-                        violations.push(Violation::Shrunk { sample, read: read.describe_read() });
+                        violations
+                            .push(Violation::Shrunk { sample, read: read.format_reader_node_and_time() });
                     }
                 }
             }
@@ -339,8 +340,10 @@ pub fn find_violations(log: &WriterLog, reads: &[Read]) -> Vec<Violation> {
                 check_returned_count_and_sum(log, read, *count, *sum, &mut violations);
                 let previous = last_sums.insert(read.reader, (*count, *sum)).unwrap_or((0.0, 0.0));
                 if *count < previous.0 || *sum < previous.1 {
-                    let details =
-                        format!("count {count} and sum {sum} after {previous:?}; {}", read.describe_read());
+                    let details = format!(
+                        "count {count} and sum {sum} after {previous:?}; {}",
+                        read.format_reader_node_and_time()
+                    );
                     violations.push(Violation::Sums { writer: spec.id, details });
                 }
             }
@@ -364,7 +367,7 @@ fn check_returned_samples(
             if missing != 0 {
                 let sample = (spec.id, number as u64, lowest_set_bit(missing));
                 let came_later = missing & !seen_later.get(number).copied().unwrap_or(0) == 0;
-                let read = read.describe_read();
+                let read = read.format_reader_node_and_time();
                 violations.push(if came_later {
                     Violation::Stale { sample, read }
                 } else {
@@ -373,18 +376,18 @@ fn check_returned_samples(
             }
         }
         if seen != 0 && round.invoked > read.completed {
-            violations.push(phantom_violation(spec, number as u64, seen));
+            violations.push(unsent_sample_violation(spec, number as u64, seen));
         }
     }
 
     for (number, seen) in bits.iter().enumerate().skip(log.rounds.len()) {
         if *seen != 0 {
-            violations.push(phantom_violation(spec, number as u64, *seen));
+            violations.push(unsent_sample_violation(spec, number as u64, *seen));
         }
     }
 }
 
-fn phantom_violation(spec: WriterSpec, round: u64, bits: u128) -> Violation {
+fn unsent_sample_violation(spec: WriterSpec, round: u64, bits: u128) -> Violation {
     let series = lowest_set_bit(bits);
     Violation::Phantom {
         series: (spec.id, series),
@@ -417,7 +420,7 @@ fn check_returned_count_and_sum(
     if count < min.0 || count > max.0 || sum < min.1 || sum > max.1 {
         let details = format!(
             "count {count} and sum {sum}, at least {min:?} was acknowledged and at most {max:?} sent; {}",
-            read.describe_read()
+            read.format_reader_node_and_time()
         );
         violations.push(Violation::Sums { writer: spec.id, details });
     }
@@ -434,7 +437,7 @@ mod tests {
 
     /// Builds the history of a writer with two series. Each entry of `rounds` is the time at which
     /// a write request was sent and acknowledged, in milliseconds.
-    fn writer_log(rounds: &[(u64, Option<u64>)]) -> WriterLog {
+    fn build_write_history(rounds: &[(u64, Option<u64>)]) -> WriterLog {
         let rounds = rounds.iter().map(|(invoked, acked)| Round {
             invoked: duration_from_ms(*invoked),
             acked: acked.map(duration_from_ms),
@@ -444,7 +447,7 @@ mod tests {
         WriterLog { spec, rounds: rounds.collect(), rejections: Vec::new() }
     }
 
-    fn read_returning_samples(from: u64, to: u64, bits: &[u128]) -> Read {
+    fn mock_read_with_samples(from: u64, to: u64, bits: &[u128]) -> Read {
         Read {
             reader: 0,
             node: 0,
@@ -456,8 +459,8 @@ mod tests {
         }
     }
 
-    fn read_returning_sums(from: u64, to: u64, count: f64, sum: f64) -> Read {
-        Read { result: ReadResult::Sums { count, sum }, ..read_returning_samples(from, to, &[]) }
+    fn mock_read_with_count_and_sum(from: u64, to: u64, count: f64, sum: f64) -> Read {
+        Read { result: ReadResult::Sums { count, sum }, ..mock_read_with_samples(from, to, &[]) }
     }
 
     fn format_violations(violations: &[Violation]) -> String {
@@ -466,30 +469,30 @@ mod tests {
 
     #[test]
     fn consistent_histories_pass() {
-        let log = writer_log(&[(0, Some(10)), (20, None), (40, Some(60))]);
+        let log = build_write_history(&[(0, Some(10)), (20, None), (40, Some(60))]);
         let spec = log.spec;
         let first_round_sum = spec.sum_of_round_values(0);
         let acked_sum = spec.sum_of_round_values(0) + spec.sum_of_round_values(2);
         let reads = [
-            read_returning_samples(5, 8, &[0b01]),
-            read_returning_samples(15, 25, &[0b11]),
-            read_returning_samples(30, 35, &[0b11, 0b10]),
+            mock_read_with_samples(5, 8, &[0b01]),
+            mock_read_with_samples(15, 25, &[0b11]),
+            mock_read_with_samples(30, 35, &[0b11, 0b10]),
             // This read may miss the third write request, which was not yet acknowledged when the
             // read began.
-            read_returning_samples(45, 70, &[0b11, 0b10]),
-            read_returning_samples(80, 90, &[0b11, 0b10, 0b11]),
-            read_returning_sums(15, 25, 2.0, first_round_sum),
-            read_returning_sums(80, 90, 4.0, acked_sum),
+            mock_read_with_samples(45, 70, &[0b11, 0b10]),
+            mock_read_with_samples(80, 90, &[0b11, 0b10, 0b11]),
+            mock_read_with_count_and_sum(15, 25, 2.0, first_round_sum),
+            mock_read_with_count_and_sum(80, 90, 4.0, acked_sum),
         ];
         assert_eq!(format_violations(&find_violations(&log, &reads)), "");
     }
 
     #[test]
     fn lost_acknowledged_sample_is_detected() {
-        let log = writer_log(&[(0, Some(10)), (20, Some(30))]);
+        let log = build_write_history(&[(0, Some(10)), (20, Some(30))]);
         let violations = find_violations(
             &log,
-            &[read_returning_samples(12, 15, &[0b11]), read_returning_samples(40, 50, &[0b11, 0b01])],
+            &[mock_read_with_samples(12, 15, &[0b11]), mock_read_with_samples(40, 50, &[0b11, 0b01])],
         );
         assert!(
             matches!(violations[..], [Violation::Lost { sample: (1, 1, 1), .. }]),
@@ -500,10 +503,10 @@ mod tests {
 
     #[test]
     fn stale_read_is_distinguished_from_a_loss() {
-        let log = writer_log(&[(0, Some(10)), (20, Some(30))]);
-        let mut other = read_returning_samples(60, 70, &[0b11, 0b11]);
+        let log = build_write_history(&[(0, Some(10)), (20, Some(30))]);
+        let mut other = mock_read_with_samples(60, 70, &[0b11, 0b11]);
         other.reader = 1;
-        let violations = find_violations(&log, &[read_returning_samples(40, 50, &[0b11]), other]);
+        let violations = find_violations(&log, &[mock_read_with_samples(40, 50, &[0b11]), other]);
         assert!(
             matches!(violations[..], [Violation::Stale { sample: (1, 1, 0), .. }]),
             "{}",
@@ -513,10 +516,10 @@ mod tests {
 
     #[test]
     fn non_monotonic_read_is_detected_even_for_unacknowledged_samples() {
-        let log = writer_log(&[(0, None)]);
+        let log = build_write_history(&[(0, None)]);
         let violations = find_violations(
             &log,
-            &[read_returning_samples(5, 8, &[0b11]), read_returning_samples(9, 12, &[0b01])],
+            &[mock_read_with_samples(5, 8, &[0b11]), mock_read_with_samples(9, 12, &[0b01])],
         );
         assert!(
             matches!(violations[..], [Violation::Shrunk { sample: (1, 0, 1), .. }]),
@@ -524,10 +527,10 @@ mod tests {
             format_violations(&violations)
         );
 
-        let mut other = read_returning_samples(9, 12, &[0b01]);
+        let mut other = mock_read_with_samples(9, 12, &[0b01]);
         other.reader = 1;
         assert_eq!(
-            format_violations(&find_violations(&log, &[read_returning_samples(5, 8, &[0b11]), other])),
+            format_violations(&find_violations(&log, &[mock_read_with_samples(5, 8, &[0b11]), other])),
             "",
             "reads are only monotonic per reader"
         );
@@ -535,14 +538,14 @@ mod tests {
 
     #[test]
     fn phantom_samples_are_detected() {
-        let log = writer_log(&[(0, Some(10)), (50, Some(60))]);
-        let early = find_violations(&log, &[read_returning_samples(20, 30, &[0b11, 0b01])]);
+        let log = build_write_history(&[(0, Some(10)), (50, Some(60))]);
+        let early = find_violations(&log, &[mock_read_with_samples(20, 30, &[0b11, 0b01])]);
         assert!(
             matches!(early[..], [Violation::Phantom { .. }]),
             "sent later: {}",
             format_violations(&early)
         );
-        let never = find_violations(&log, &[read_returning_samples(70, 80, &[0b11, 0b11, 0b10])]);
+        let never = find_violations(&log, &[mock_read_with_samples(70, 80, &[0b11, 0b11, 0b10])]);
         assert!(
             matches!(never[..], [Violation::Phantom { series: (1, 1), .. }]),
             "{}",
@@ -611,19 +614,19 @@ mod tests {
 
     #[test]
     fn partial_and_decreasing_sums_are_detected() {
-        let log = writer_log(&[(0, Some(10)), (20, Some(30))]);
+        let log = build_write_history(&[(0, Some(10)), (20, Some(30))]);
         let total = log.spec.sum_of_round_values(0) + log.spec.sum_of_round_values(1);
-        let partial = find_violations(&log, &[read_returning_sums(40, 50, 3.0, total)]);
+        let partial = find_violations(&log, &[mock_read_with_count_and_sum(40, 50, 3.0, total)]);
         assert!(matches!(partial[..], [Violation::Sums { .. }]), "{}", format_violations(&partial));
-        let too_much = find_violations(&log, &[read_returning_sums(40, 50, 4.0, total + 1.0)]);
+        let too_much = find_violations(&log, &[mock_read_with_count_and_sum(40, 50, 4.0, total + 1.0)]);
         assert!(matches!(too_much[..], [Violation::Sums { .. }]), "{}", format_violations(&too_much));
 
-        let unacked = writer_log(&[(0, None)]);
+        let unacked = build_write_history(&[(0, None)]);
         let falling = find_violations(
             &unacked,
             &[
-                read_returning_sums(5, 6, 2.0, unacked.spec.sum_of_round_values(0)),
-                read_returning_sums(7, 8, 1.0, 0.0),
+                mock_read_with_count_and_sum(5, 6, 2.0, unacked.spec.sum_of_round_values(0)),
+                mock_read_with_count_and_sum(7, 8, 1.0, 0.0),
             ],
         );
         assert!(matches!(falling[..], [Violation::Sums { .. }]), "{}", format_violations(&falling));
@@ -631,7 +634,7 @@ mod tests {
 
     #[test]
     fn permanent_rejection_is_detected() {
-        let mut log = writer_log(&[(0, None)]);
+        let mut log = build_write_history(&[(0, None)]);
         log.rejections.push("400 no".into());
         let violations = find_violations(&log, &[]);
         assert!(matches!(violations[..], [Violation::Rejected { .. }]), "{}", format_violations(&violations));

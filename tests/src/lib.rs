@@ -17,7 +17,7 @@
 //!   bodies as third-party clients do.
 //! - `production` runs six nodes with all features enabled, secured by `tls`.
 //!
-//! Tests that need root or a tool declare it through [`can_run_tier`]. They print why they are
+//! Tests that need root or a tool declare it through [`has_test_prerequisites`]. They print why they are
 //! skipped, or fail if `REQUIRE_TIERS` names their tier.
 
 pub mod alerts;
@@ -61,7 +61,7 @@ pub mod wire;
     clippy::print_stdout,
     reason = "tests read their tier from the environment and say why they skip"
 )]
-pub fn can_run_tier(tier: &str, missing: Option<String>) -> bool {
+pub fn has_test_prerequisites(tier: &str, missing: Option<String>) -> bool {
     let Some(missing) = missing else { return true };
     let required = std::env::var("REQUIRE_TIERS").unwrap_or_default();
     assert!(!required.split(',').any(|t| t == tier || t == "all"), "tier {tier} is required, but {missing}");

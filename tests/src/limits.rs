@@ -14,7 +14,7 @@ const ROOTS: [&str; 2] = ["/sys/fs/cgroup/memory", "/sys/fs/cgroup/cpu"];
 const PERIOD_MICROS: u64 = 100_000;
 
 /// Returns the prerequisite for control groups that this machine lacks, if any.
-pub fn missing_prerequisite() -> Option<String> {
+pub fn missing_cgroup_prerequisite() -> Option<String> {
     let memory = Path::new(ROOTS[0]).join("memory.limit_in_bytes").is_file();
     let cpu = Path::new(ROOTS[1]).join("cpu.cfs_quota_us").is_file();
     if !memory || !cpu {
@@ -43,14 +43,14 @@ impl Cgroup {
     /// Creates a cgroup whose processes are OOM-killed if they need more than `bytes` of memory.
     pub fn with_memory_limit(bytes: u64) -> Result<Self> {
         let group = Self::new(0)?;
-        group.write_control_file("memory.limit_in_bytes", bytes)?;
+        group.write_cgroup_file("memory.limit_in_bytes", bytes)?;
         Ok(group)
     }
 
     /// Creates a cgroup whose processes share `percent` percent of one core.
     pub fn with_cpu_limit(percent: u64) -> Result<Self> {
         let group = Self::new(1)?;
-        group.write_control_file("cpu.cfs_period_us", PERIOD_MICROS)?;
+        group.write_cgroup_file("cpu.cfs_period_us", PERIOD_MICROS)?;
         group.set_cpu_limit(percent)?;
         Ok(group)
     }
@@ -58,10 +58,10 @@ impl Cgroup {
     /// Changes the CPU quota of a cgroup created by [`Cgroup::with_cpu_limit`]. `percent` must be
     /// at least 1.
     pub fn set_cpu_limit(&self, percent: u64) -> Result<()> {
-        self.write_control_file("cpu.cfs_quota_us", PERIOD_MICROS * percent / 100)
+        self.write_cgroup_file("cpu.cfs_quota_us", PERIOD_MICROS * percent / 100)
     }
 
-    fn write_control_file(&self, file: &str, value: impl std::fmt::Display) -> Result<()> {
+    fn write_cgroup_file(&self, file: &str, value: impl std::fmt::Display) -> Result<()> {
         let path = self.dir.join(file);
         std::fs::write(&path, value.to_string())
             .with_context(|| format!("writing {value} to {}", path.display()))
@@ -69,7 +69,7 @@ impl Cgroup {
 
     /// Moves a running process, with all its threads, into the cgroup.
     pub fn add_process(&self, pid: u32) -> Result<()> {
-        self.write_control_file("cgroup.procs", pid)
+        self.write_cgroup_file("cgroup.procs", pid)
     }
 
     /// Returns the launch options that start a process in the cgroup.
@@ -83,15 +83,15 @@ impl Cgroup {
 
     /// Returns the number of OOM kills in the cgroup.
     pub fn oom_kills(&self) -> Result<u64> {
-        self.read_counter("memory.oom_control", "oom_kill ")
+        self.read_cgroup_counter("memory.oom_control", "oom_kill ")
     }
 
     /// Returns the number of CPU scheduler periods in which the cgroup was throttled.
     pub fn throttled_periods(&self) -> Result<u64> {
-        self.read_counter("cpu.stat", "nr_throttled ")
+        self.read_cgroup_counter("cpu.stat", "nr_throttled ")
     }
 
-    fn read_counter(&self, file: &str, name: &str) -> Result<u64> {
+    fn read_cgroup_counter(&self, file: &str, name: &str) -> Result<u64> {
         let text = std::fs::read_to_string(self.dir.join(file))?;
         let line = text.lines().find_map(|line| line.strip_prefix(name));
         Ok(line.with_context(|| format!("{file} has {name}"))?.trim().parse()?)

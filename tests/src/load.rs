@@ -149,7 +149,7 @@ impl Load {
             let id = first_id + index as u64;
             let writer = Writer::with_instances(id, SERIES_PER_WRITER, instances.clone(), Arc::clone(clock));
             let writer = writer.with_timeout(WRITE_TIMEOUT).with_histograms();
-            specs.push(writer.spec());
+            specs.push(writer.sample_generation_spec());
             let shared = Arc::clone(&shared);
             writers.push(std::thread::Builder::new().spawn(move || run_writer(&shared, writer, index))?);
         }
@@ -259,8 +259,8 @@ fn run_writer(shared: &Shared, mut writer: Writer, index: usize) -> Writer {
         drop(progress);
         shared.changed.notify_all();
 
-        let is_exhausted = writer.log().rounds.len() as u64 >= crate::history::MAX_ROUNDS;
-        if !writer.log().rejections.is_empty()
+        let is_exhausted = writer.request_history().rounds.len() as u64 >= crate::history::MAX_ROUNDS;
+        if !writer.request_history().rejections.is_empty()
             || is_exhausted
             || shared.sleep_unless_stopped(WRITE_INTERVAL * shared.slowdown)
         {
@@ -277,10 +277,10 @@ fn run_reader(shared: &Shared, mut reader: Reader, specs: &[WriterSpec], mut ran
         node = if failed {
             (node + 1) % shared.addresses.len()
         } else {
-            random.next_below(shared.addresses.len())
+            random.next_random_below(shared.addresses.len())
         };
 
-        let spec = specs[random.next_below(specs.len())];
+        let spec = specs[random.next_random_below(specs.len())];
         let address = &shared.addresses[node];
         let result = if random.chance_one_in(3) {
             reader.read_count_and_sum(spec, node, address)

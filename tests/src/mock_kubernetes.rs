@@ -36,7 +36,7 @@ struct State {
 }
 
 /// Returns the objects that exist after all `changes`.
-fn current_objects(changes: &[(&str, Value)]) -> Vec<Value> {
+fn objects_after_watch_events(changes: &[(&str, Value)]) -> Vec<Value> {
     let key = |object: &Value| {
         let metadata = &object["metadata"];
         format!("{}/{}", metadata["namespace"], metadata["name"])
@@ -100,15 +100,15 @@ impl MockKubernetes {
     /// Adds an object of a kind (`group/version/plural`), or replaces the object with the same
     /// name.
     pub fn put_object(&self, kind: &str, object: Value) {
-        self.record_change(kind, "MODIFIED", object);
+        self.record_watch_event(kind, "MODIFIED", object);
     }
 
     /// Deletes a Kubernetes object, and sends a `DELETED` event to the watches of its kind.
     pub fn delete_object(&self, kind: &str, namespace: &str, name: &str) {
-        self.record_change(kind, "DELETED", json!({"metadata": {"namespace": namespace, "name": name}}));
+        self.record_watch_event(kind, "DELETED", json!({"metadata": {"namespace": namespace, "name": name}}));
     }
 
-    fn record_change(&self, kind: &str, change: &'static str, mut object: Value) {
+    fn record_watch_event(&self, kind: &str, change: &'static str, mut object: Value) {
         let mut state = self.state.0.lock();
         let changes = state.kinds.entry(kind.to_owned()).or_default();
         object["metadata"]["resourceVersion"] = (changes.len() + 1).to_string().into();
@@ -118,7 +118,13 @@ impl MockKubernetes {
 
     /// Returns the current objects of a kind.
     pub fn objects_of_kind(&self, kind: &str) -> Vec<Value> {
-        self.state.0.lock().kinds.get(kind).map(|changes| current_objects(changes)).unwrap_or_default()
+        self.state
+            .0
+            .lock()
+            .kinds
+            .get(kind)
+            .map(|changes| objects_after_watch_events(changes))
+            .unwrap_or_default()
     }
 
     /// Returns all requests that the mock API server has received so far.
@@ -203,8 +209,9 @@ impl MockKubernetes {
     fn find_resource(&self, parts: &[&str]) -> Option<Value> {
         let state = self.state.0.lock();
         let path = parts.join("/");
-        let list_kind =
-            |kind: &str| state.kinds.get(kind).map(|changes| (current_objects(changes), changes.len()));
+        let list_kind = |kind: &str| {
+            state.kinds.get(kind).map(|changes| (objects_after_watch_events(changes), changes.len()))
+        };
         if let Some((items, version)) =
             list_kind(&path).or_else(|| (path == "v1/pods").then(Default::default))
         {

@@ -149,7 +149,7 @@ impl NaiveEvaluator {
 
         let mut vector = Vec::new();
         if let Some(arg) = call.args.iter().find(is_range) {
-            let (start, end, windows) = self.eval_windows(arg, time)?;
+            let (start, end, windows) = self.eval_range_vector(arg, time)?;
             let keeps_name = matches!(name, "last_over_time" | "first_over_time");
             for (labels, window) in windows {
                 if let Some(value) = eval_range_function(name, &params, &window, start, end)? {
@@ -180,7 +180,7 @@ impl NaiveEvaluator {
 
     /// Returns the start and the end of the window of a range selector or subquery, and each
     /// series' samples in it.
-    fn eval_windows(&self, arg: &Expr, time: i64) -> Result<(i64, i64, Vec<Samples>), String> {
+    fn eval_range_vector(&self, arg: &Expr, time: i64) -> Result<(i64, i64, Vec<Samples>), String> {
         match &arg.kind {
             ExprKind::Matrix(matrix) => {
                 let end = apply_time_modifiers(&matrix.selector.modifiers, time);
@@ -282,8 +282,8 @@ fn eval_aggregation(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f6
         match aggregate.op {
             AggregateOp::Sum => window::compensated_sum(values.iter().copied()),
             AggregateOp::Avg => mean,
-            AggregateOp::Min => window::extreme_value(values.iter().copied(), |v, best| v < best),
-            AggregateOp::Max => window::extreme_value(values.iter().copied(), |v, best| v > best),
+            AggregateOp::Min => window::min_or_max_value(values.iter().copied(), |v, best| v < best),
+            AggregateOp::Max => window::min_or_max_value(values.iter().copied(), |v, best| v > best),
             AggregateOp::Count => count,
             AggregateOp::Stddev => window::variance(&values).sqrt(),
             AggregateOp::Stdvar => window::variance(&values),
@@ -296,7 +296,7 @@ fn eval_aggregation(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f6
 
 /// Applies a binary operator. Returns the value and whether the comparison holds, which is always
 /// true for arithmetic.
-fn apply_operator(op: BinaryOp, l: f64, r: f64) -> (f64, bool) {
+fn apply_binary_operator(op: BinaryOp, l: f64, r: f64) -> (f64, bool) {
     match op {
         BinaryOp::Add => (l + r, true),
         BinaryOp::Sub => (l - r, true),
@@ -333,14 +333,14 @@ fn eval_binary(binary: &Binary, lhs: Value, rhs: Value) -> Result<Value, String>
 
     match (lhs, rhs) {
         (Value::Scalar(l), Value::Scalar(r)) => {
-            let (result, holds) = apply_operator(binary.op, l, r);
+            let (result, holds) = apply_binary_operator(binary.op, l, r);
             Ok(Value::Scalar(if binary.op.is_comparison() { bool_to_float(holds) } else { result }))
         }
         (Value::Vector(vector), Value::Scalar(r)) => {
-            with_scalar(vector, &|l| apply_operator(binary.op, l, r))
+            with_scalar(vector, &|l| apply_binary_operator(binary.op, l, r))
         }
         (Value::Scalar(l), Value::Vector(vector)) => {
-            with_scalar(vector, &|r| apply_operator(binary.op, l, r))
+            with_scalar(vector, &|r| apply_binary_operator(binary.op, l, r))
         }
         (Value::Vector(lhs), Value::Vector(rhs)) => {
             let matching = binary.matching.as_ref().ok_or("no matching")?;
@@ -352,7 +352,7 @@ fn eval_binary(binary: &Binary, lhs: Value, rhs: Value) -> Result<Value, String>
     }
 }
 
-fn matching_signature(labels: &LabelMap, matching: &VectorMatching) -> LabelMap {
+fn vector_matching_labels(labels: &LabelMap, matching: &VectorMatching) -> LabelMap {
     let is_listed = |name: &String| matching.labels.contains(name);
     if matching.on {
         labels.clone().into_iter().filter(|(name, _)| is_listed(name)).collect()
@@ -368,18 +368,18 @@ fn eval_set_operation(
     rhs: Vec<(LabelMap, f64)>,
 ) -> Vec<(LabelMap, f64)> {
     let signatures = |vector: &[(LabelMap, f64)]| -> BTreeSet<LabelMap> {
-        vector.iter().map(|(labels, _)| matching_signature(labels, matching)).collect()
+        vector.iter().map(|(labels, _)| vector_matching_labels(labels, matching)).collect()
     };
     let left = signatures(&lhs);
     let right = signatures(&rhs);
     if op == BinaryOp::Or {
         let right_only =
-            rhs.into_iter().filter(|(labels, _)| !left.contains(&matching_signature(labels, matching)));
+            rhs.into_iter().filter(|(labels, _)| !left.contains(&vector_matching_labels(labels, matching)));
         return lhs.into_iter().chain(right_only).collect();
     }
     let keep_matches = op == BinaryOp::And;
     lhs.into_iter()
-        .filter(|(labels, _)| right.contains(&matching_signature(labels, matching)) == keep_matches)
+        .filter(|(labels, _)| right.contains(&vector_matching_labels(labels, matching)) == keep_matches)
         .collect()
 }
 
@@ -397,7 +397,7 @@ fn eval_vector_binary(
     let (many, one) = if swapped { (rhs, lhs) } else { (lhs, rhs) };
     let mut one_side = BTreeMap::new();
     for (labels, value) in one {
-        if one_side.insert(matching_signature(&labels, matching), (labels, value)).is_some() {
+        if one_side.insert(vector_matching_labels(&labels, matching), (labels, value)).is_some() {
             return Err("duplicate series on the one side".into());
         }
     }
@@ -406,10 +406,10 @@ fn eval_vector_binary(
     let mut output_labels = BTreeSet::new();
     let mut out = Vec::new();
     for (labels, value) in many {
-        let key = matching_signature(&labels, matching);
+        let key = vector_matching_labels(&labels, matching);
         let Some((other, other_value)) = one_side.get(&key) else { continue };
         let (l, r) = if swapped { (*other_value, value) } else { (value, *other_value) };
-        let (result, holds) = apply_operator(binary.op, l, r);
+        let (result, holds) = apply_binary_operator(binary.op, l, r);
 
         let mut result_labels = labels.clone();
         if !binary.op.is_comparison() || binary.return_bool {

@@ -34,7 +34,7 @@ pub fn is_histogram_series(series: u64) -> bool {
 pub fn build_histogram(spec: &WriterSpec, round: u64, series: u64) -> Histogram {
     let counts =
         |from: u64, step: f64| (0..4).map(|n| (round % ROUNDS_PER_RESET + from + n) as f64 + step).collect();
-    // `shift` moves the first bucket, and varies the gap after the second.
+    // `shift` moves the histogram's first bucket, and varies the gap after its second bucket.
     let shift = (round / ROUNDS_PER_LAYOUT % 3) as i32;
     let spans = |first: i32| {
         vec![Span { offset: first + shift, length: 2 }, Span { offset: 1 + shift % 2, length: 2 }]
@@ -152,13 +152,13 @@ mod tests {
 
     use super::*;
 
-    fn writer_spec() -> WriterSpec {
+    fn example_histogram_writer_spec() -> WriterSpec {
         WriterSpec { id: 1, series: 14, start_ms: 10_000, histograms: true }
     }
 
     #[test]
     fn histogram_matches_only_its_own_api_response() -> Result<()> {
-        let spec = writer_spec();
+        let spec = example_histogram_writer_spec();
         assert_eq!(spec.histogram_series_count(), 2);
 
         // For writer 1, series 2 has exponential buckets with integer counts, and series 9 has
@@ -194,7 +194,7 @@ mod tests {
             (1..4).flat_map(|id| (0..14).filter(|n| is_histogram_series(*n)).map(move |n| (id + n) % 3));
         assert_eq!(kinds.collect::<std::collections::BTreeSet<_>>().len(), 3);
         for id in 1..4 {
-            let spec = WriterSpec { id, ..writer_spec() };
+            let spec = WriterSpec { id, ..example_histogram_writer_spec() };
             let layout = |round| {
                 let histogram = build_histogram(&spec, round, 2);
                 (histogram.positive_spans, histogram.negative_spans)

@@ -172,7 +172,7 @@ impl Node {
     /// Waits for a log line that contains `text`, and returns it. Fails with the log if the process
     /// exits first.
     pub fn wait_for_log(&mut self, text: &str) -> Result<String> {
-        let time_left = start_log_timeout();
+        let time_left = start_log_wait_countdown();
         loop {
             match self.lines.recv_timeout(time_left()) {
                 Ok(line) => {
@@ -332,7 +332,7 @@ impl Node {
     /// Waits for the process to exit, and returns its exit status and complete log. Fails on
     /// timeout.
     pub fn wait_for_exit(&mut self) -> Result<(ExitStatus, Vec<String>)> {
-        let time_left = start_log_timeout();
+        let time_left = start_log_wait_countdown();
         loop {
             match self.lines.recv_timeout(time_left()) {
                 Ok(line) => self.log.push(line),
@@ -347,7 +347,7 @@ impl Node {
 }
 
 /// Returns a function that reports how much of [`LOG_TIMEOUT`], counted from now, remains.
-fn start_log_timeout() -> impl Fn() -> Duration {
+fn start_log_wait_countdown() -> impl Fn() -> Duration {
     let clock = SystemClock::new();
     let deadline = clock.monotonic_time() + LOG_TIMEOUT;
     move || deadline.saturating_sub(clock.monotonic_time())

@@ -119,12 +119,12 @@ impl Writer {
     }
 
     /// Returns the parameters that determine the writer's samples.
-    pub fn spec(&self) -> WriterSpec {
+    pub fn sample_generation_spec(&self) -> WriterSpec {
         self.log.spec
     }
 
     /// Returns the history of the writer's requests and their outcomes so far.
-    pub fn log(&self) -> &WriterLog {
+    pub fn request_history(&self) -> &WriterLog {
         &self.log
     }
 

@@ -104,7 +104,7 @@ impl Disk {
     }
 
     /// Fills the disk completely, and returns the number of bytes written.
-    pub fn fill_completely(&self) -> Result<u64> {
+    pub fn fill_disk_completely(&self) -> Result<u64> {
         let mut file = std::fs::File::create(self.mount_point().join(FILLER))?;
         let block = vec![1_u8; 256 << 10];
         while std::io::Write::write_all(&mut file, &block).is_ok() {}
@@ -112,7 +112,7 @@ impl Disk {
     }
 
     /// Allocates all free space but `remaining` bytes.
-    pub fn fill_leaving_free_bytes(&self, remaining: u64) -> Result<()> {
+    pub fn fill_disk_leaving_free_bytes(&self, remaining: u64) -> Result<()> {
         let output =
             Command::new("df").args(["--block-size=1", "--output=avail"]).arg(self.mount_point()).output()?;
         let output = String::from_utf8(output.stdout)?;
@@ -126,7 +126,7 @@ impl Disk {
         )
     }
 
-    /// Releases the disk space that [`Disk::fill_completely`] or [`Disk::fill_leaving_free_bytes`]
+    /// Releases the disk space that [`Disk::fill_disk_completely`] or [`Disk::fill_disk_leaving_free_bytes`]
     /// took.
     pub fn remove_filler_file(&self) -> Result<()> {
         std::fs::remove_file(self.mount_point().join(FILLER)).context("removing what filled the disk")

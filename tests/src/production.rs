@@ -68,16 +68,16 @@ struct Production {
 
 /// Runs the production scenario and prints its progress. An error includes the seed and the path of
 /// the nodes' logs.
-pub fn run_scenario(plan: &Plan) -> Result<()> {
-    let mut production = Production::start(plan).context("starting the cluster")?;
-    let Err(error) = production.run_schedule(plan) else { return Ok(()) };
+pub fn run_production_scenario(plan: &Plan) -> Result<()> {
+    let mut production = Production::start_production_cluster(plan).context("starting the cluster")?;
+    let Err(error) = production.run_workloads_with_random_faults(plan) else { return Ok(()) };
 
     let logs = crate::scenario::save_logs("production", plan.seed, &production.cluster.all_node_logs())?;
     Err(error.context(format!("production with seed {}; the logs are in {}", plan.seed, logs.display())))
 }
 
 impl Production {
-    fn start(plan: &Plan) -> Result<Self> {
+    fn start_production_cluster(plan: &Plan) -> Result<Self> {
         let clock = SystemClock::new();
         let security = Arc::new(Security::new()?);
         let workloads = workloads::create_all_workloads(plan, &security)?;
@@ -85,7 +85,7 @@ impl Production {
         let mut config = Config::new()?;
         backups::configure_backups(&mut config);
         for workload in &workloads {
-            workload.add_config(&mut config)?;
+            workload.add_workload_config(&mut config)?;
         }
 
         let cluster = Cluster::start(Options {
@@ -109,15 +109,15 @@ impl Production {
         })
     }
 
-    fn run_schedule(&mut self, plan: &Plan) -> Result<()> {
+    fn run_workloads_with_random_faults(&mut self, plan: &Plan) -> Result<()> {
         self.print_progress(&format!("starting the workloads with seed {}", plan.seed));
-        self.size_limit.raise_limit_to_default(&self.cluster)?;
+        self.size_limit.raise_retention_size_to_default(&self.cluster)?;
         for workload in &mut self.workloads {
-            workload.start_sending(&self.cluster)?;
+            workload.start_sending_workload(&self.cluster)?;
         }
         // Restart the nodes first. Otherwise, past days are sealed into day files only after ten
         // minutes without writes.
-        self.run_action(actions::ROLLING_RESTART)?;
+        self.run_action_and_verify_recovery(actions::ROLLING_RESTART)?;
 
         let mut remaining = Vec::new();
         let mut completed = 0;
@@ -126,35 +126,35 @@ impl Production {
                 ensure!(!plan.actions.is_empty(), "no action is selected");
                 remaining.clone_from(&plan.actions);
             }
-            let action = remaining.swap_remove(self.random.next_below(remaining.len()));
-            self.run_action(action)?;
+            let action = remaining.swap_remove(self.random.next_random_below(remaining.len()));
+            self.run_action_and_verify_recovery(action)?;
             completed += 1;
         }
 
-        self.finish_workloads()?;
+        self.finish_and_verify_workloads()?;
         self.print_progress(&format!("passed {} actions", completed + 1));
         Ok(())
     }
 
-    fn run_action(&mut self, action: Action) -> Result<()> {
+    fn run_action_and_verify_recovery(&mut self, action: Action) -> Result<()> {
         self.print_progress(action.name);
         (action.run)(self).with_context(|| format!("during {}", action.name))?;
-        self.check_recovery().with_context(|| format!("after {}", action.name))
+        self.verify_cluster_recovered().with_context(|| format!("after {}", action.name))
     }
 
-    fn check_recovery(&mut self) -> Result<()> {
+    fn verify_cluster_recovered(&mut self) -> Result<()> {
         placement::wait_until_balanced(&self.random_node_api())?;
-        self.ensure_history_is_sealed()?;
-        self.size_limit.lower_limit_to_fit_data(&self.cluster)?;
+        self.ensure_past_days_in_day_files()?;
+        self.size_limit.lower_retention_size_to_fit_data(&self.cluster)?;
 
-        self.advance_and_check_workloads()?;
+        self.await_progress_and_verify_workloads()?;
         backups::check_newest_backup_is_restorable(&self.config)
     }
 
     /// Waits until all replicas have sealed the past days into day files, and restarts the nodes if
     /// needed. A new replica that replays the Raft log, instead of fetching a snapshot, seals its
     /// days only after ten minutes or a restart.
-    fn ensure_history_is_sealed(&mut self) -> Result<()> {
+    fn ensure_past_days_in_day_files(&mut self) -> Result<()> {
         let deadline_ms = now_ms() + SEALING_GRACE_MS;
         while now_ms() < deadline_ms {
             if workloads::history::check_days_are_sealed(&self.cluster).is_ok() {
@@ -169,23 +169,23 @@ impl Production {
         retry_until_ok("the history is sealed", || workloads::history::check_days_are_sealed(&self.cluster))
     }
 
-    /// Runs a checkpoint: checks that all workloads make progress and that their results are
-    /// correct. Actions call this during their fault.
-    fn advance_and_check_workloads(&mut self) -> Result<()> {
+    /// Checks that all workloads make progress and that their results are correct. The scenario's
+    /// actions call this while their fault is active.
+    fn await_progress_and_verify_workloads(&mut self) -> Result<()> {
         let api = self.random_node_api();
         for workload in &mut self.workloads {
             workload.wait_for_progress(&api)?;
         }
-        self.check_workloads(&api, now_ms())
+        self.verify_workload_data(&api, now_ms())
     }
 
-    fn check_workloads(&mut self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn verify_workload_data(&mut self, api: &Api, as_of_ms: i64) -> Result<()> {
         let panics = self.cluster.logged_panics();
         ensure!(panics.is_empty(), "panics: {panics:#?}");
-        self.workloads.iter().try_for_each(|workload| workload.check_stored_data(api, as_of_ms))
+        self.workloads.iter().try_for_each(|workload| workload.verify_acked_data_is_stored(api, as_of_ms))
     }
 
-    fn finish_workloads(&mut self) -> Result<()> {
+    fn finish_and_verify_workloads(&mut self) -> Result<()> {
         let api = self.random_node_api();
         for index in 0..self.workloads.len() {
             let summary = self.workloads[index].finish_and_summarize(&api)?;
@@ -193,7 +193,7 @@ impl Production {
         }
 
         for node in 0..NODES {
-            self.check_workloads(&Api::for_node(&self.cluster, node), now_ms())
+            self.verify_workload_data(&Api::for_node(&self.cluster, node), now_ms())
                 .with_context(|| format!("in the final check of node {}", self.cluster.node_name(node)))?;
         }
         Ok(())
@@ -202,7 +202,7 @@ impl Production {
     /// Returns the API of a random running node.
     fn random_node_api(&mut self) -> Api {
         let running = self.cluster.running_node_indexes();
-        Api::for_node(&self.cluster, running[self.random.next_below(running.len())])
+        Api::for_node(&self.cluster, running[self.random.next_random_below(running.len())])
     }
 
     #[allow(clippy::print_stdout, reason = "a long run shows its progress")]

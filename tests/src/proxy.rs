@@ -94,7 +94,7 @@ pub struct Counters {
     pub rate_limited_bytes: u64,
     /// Connections reset by [`Proxy::reset_connections`].
     pub resets: u64,
-    /// Connections reset in the middle of a message by [`Proxy::cut_after_bytes`].
+    /// Connections reset in the middle of a message by [`Proxy::reset_connection_after_bytes`].
     pub cuts: u64,
     /// The number of connections opened through the proxy.
     pub connections: u64,
@@ -135,7 +135,7 @@ struct State {
     client_addresses: HashMap<usize, SocketAddr>,
     connections: Vec<Weak<Connection>>,
     random: Random,
-    /// The condition to which links between nodes return when they are healed.
+    /// The network faults that remain on links between nodes after [`Proxy::heal_links`].
     baseline: LinkCondition,
 }
 
@@ -224,7 +224,7 @@ impl Proxy {
     }
 
     /// Sets the network faults of the one-way link from `from` to `to`.
-    pub fn set_condition(&self, from: LinkEnd, to: LinkEnd, condition: LinkCondition) {
+    pub fn set_link_faults(&self, from: LinkEnd, to: LinkEnd, condition: LinkCondition) {
         let mut state = self.shared.state.lock();
         let link = state.links.entry((from, to)).or_default();
         link.condition = condition;
@@ -233,21 +233,21 @@ impl Proxy {
         self.shared.changed.send_modify(|version| *version += 1);
     }
 
-    /// Sets the baseline condition of all links between nodes that have been used so far.
-    /// [`Proxy::heal_links`] returns them to this condition.
-    pub fn set_baseline(&self, condition: &LinkCondition) {
+    /// Sets the baseline network faults of all links between nodes that have been used so far.
+    /// [`Proxy::heal_links`] returns the links to this baseline.
+    pub fn set_baseline_link_faults(&self, condition: &LinkCondition) {
         self.shared.state.lock().baseline = condition.clone();
         self.heal_links();
     }
 
     /// Sets the network faults of the links between `a` and `b`, in both directions.
-    pub fn set_both_directions(&self, a: LinkEnd, b: LinkEnd, condition: &LinkCondition) {
-        self.set_condition(a, b, condition.clone());
-        self.set_condition(b, a, condition.clone());
+    pub fn set_link_faults_in_both_directions(&self, a: LinkEnd, b: LinkEnd, condition: &LinkCondition) {
+        self.set_link_faults(a, b, condition.clone());
+        self.set_link_faults(b, a, condition.clone());
     }
 
-    /// Clears the faults of all links, except the baseline ([`Proxy::set_baseline`]), and cancels
-    /// pending cuts.
+    /// Clears the faults of all links, except the baseline ([`Proxy::set_baseline_link_faults`]),
+    /// and cancels pending connection resets.
     pub fn heal_links(&self) {
         let mut state = self.shared.state.lock();
         let baseline = state.baseline.clone();
@@ -263,7 +263,7 @@ impl Proxy {
 
     /// Lets `bytes` more bytes pass from `from` to `to`, then resets the connection that carries
     /// the next byte.
-    pub fn cut_after_bytes(&self, from: LinkEnd, to: LinkEnd, bytes: u64) {
+    pub fn reset_connection_after_bytes(&self, from: LinkEnd, to: LinkEnd, bytes: u64) {
         self.shared.state.lock().links.entry((from, to)).or_default().cut_after = Some(bytes);
     }
 
@@ -275,7 +275,7 @@ impl Proxy {
         let mut count = 0;
 
         for connection in open {
-            let from = state.resolve_caller(connection.caller);
+            let from = state.identify_connecting_node_or_client(connection.caller);
             let to = LinkEnd::Node(connection.callee);
             if (from, to) == (a, b) || (from, to) == (b, a) {
                 connection.reset.send_replace(true);
@@ -287,12 +287,12 @@ impl Proxy {
     }
 
     /// Returns the traffic counters of the link from `from` to `to`.
-    pub fn link_counters(&self, from: LinkEnd, to: LinkEnd) -> Counters {
+    pub fn link_traffic_counters(&self, from: LinkEnd, to: LinkEnd) -> Counters {
         self.shared.state.lock().links.get(&(from, to)).map(|link| link.counters).unwrap_or_default()
     }
 
     /// Returns the sum of the counters of all links.
-    pub fn total_counters(&self) -> Counters {
+    pub fn total_traffic_counters(&self) -> Counters {
         let state = self.shared.state.lock();
         state.links.values().fold(Counters::default(), |sum, link| {
             let counters = link.counters;
@@ -310,7 +310,7 @@ impl Proxy {
 }
 
 impl State {
-    fn resolve_caller(&self, caller: Caller) -> LinkEnd {
+    fn identify_connecting_node_or_client(&self, caller: Caller) -> LinkEnd {
         match caller {
             Caller::Client => LinkEnd::Client,
             Caller::Node(id) => {
@@ -323,16 +323,25 @@ impl State {
 impl Shared {
     /// Returns the link for one direction of a connection. `is_reverse` selects the direction from
     /// the callee to the caller.
-    fn link_ends(state: &State, connection: &Connection, is_reverse: bool) -> (LinkEnd, LinkEnd) {
-        let caller = state.resolve_caller(connection.caller);
+    fn link_sender_and_receiver(
+        state: &State,
+        connection: &Connection,
+        is_reverse: bool,
+    ) -> (LinkEnd, LinkEnd) {
+        let caller = state.identify_connecting_node_or_client(connection.caller);
         let callee = LinkEnd::Node(connection.callee);
         if is_reverse { (callee, caller) } else { (caller, callee) }
     }
 
     /// Applies the link's condition to `len` bytes that were just read, and updates its counters.
-    fn plan_delivery(&self, connection: &Connection, is_reverse: bool, len: usize) -> Delivery {
+    fn schedule_bytes_under_link_faults(
+        &self,
+        connection: &Connection,
+        is_reverse: bool,
+        len: usize,
+    ) -> Delivery {
         let mut state = self.state.lock();
-        let ends = Self::link_ends(&state, connection, is_reverse);
+        let ends = Self::link_sender_and_receiver(&state, connection, is_reverse);
         let random = state.random.next();
         let link = state.links.entry(ends).or_default();
 
@@ -375,7 +384,7 @@ impl Shared {
         loop {
             {
                 let mut state = self.state.lock();
-                let ends = Self::link_ends(&state, connection, is_reverse);
+                let ends = Self::link_sender_and_receiver(&state, connection, is_reverse);
                 let link = state.links.entry(ends).or_default();
                 if !link.condition.is_blocked {
                     return;
@@ -400,7 +409,7 @@ fn reset_on_close(stream: &TcpStream) {
 async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee: usize, is_peer_port: bool) {
     let mut hello_bytes = Vec::new();
     let caller = if is_peer_port {
-        match read_hello(&mut downstream, &mut hello_bytes).await {
+        match read_node_id_from_handshake(&mut downstream, &mut hello_bytes).await {
             Some(id) => Caller::Node(id),
             None => return reset_on_close(&downstream),
         }
@@ -430,7 +439,7 @@ async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee
         let mut state = shared.state.lock();
         state.connections.retain(|weak| weak.strong_count() > 0);
         state.connections.push(Arc::downgrade(&connection));
-        let ends = Shared::link_ends(&state, &connection, false);
+        let ends = Shared::link_sender_and_receiver(&state, &connection, false);
         state.links.entry(ends).or_default().counters.connections += 1;
     }
 
@@ -452,7 +461,7 @@ async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee
 }
 
 /// Reads a caller's first handshake message into `bytes`, and returns the node id in it.
-async fn read_hello(stream: &mut TcpStream, bytes: &mut Vec<u8>) -> Option<u64> {
+async fn read_node_id_from_handshake(stream: &mut TcpStream, bytes: &mut Vec<u8>) -> Option<u64> {
     let mut len = [0; 2];
     stream.read_exact(&mut len).await.ok()?;
     let size = usize::from(u16::from_be_bytes(len));
@@ -482,7 +491,7 @@ async fn forward_stream<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         let mut bytes = initial_bytes;
         loop {
             if !bytes.is_empty() {
-                let delivery = shared.plan_delivery(connection, is_reverse, bytes.len());
+                let delivery = shared.schedule_bytes_under_link_faults(connection, is_reverse, bytes.len());
                 if sender.send((delivery, std::mem::take(&mut bytes))).await.is_err() {
                     return Ok(());
                 }
@@ -545,7 +554,7 @@ mod tests {
         address
     }
 
-    fn hello_message(id: u64) -> Vec<u8> {
+    fn build_peer_handshake_message(id: u64) -> Vec<u8> {
         let mut bytes = vec![0, 40];
         bytes.resize(2 + 40, 7);
         bytes[2 + NODE_ID_RANGE.start..2 + NODE_ID_RANGE.end].copy_from_slice(&id.to_be_bytes());
@@ -575,28 +584,28 @@ mod tests {
     fn caller_is_identified_by_its_handshake() {
         let (proxy, mut stream) = connect_through_proxy();
         proxy.register_node(0xabcd, 0);
-        let hello = hello_message(0xabcd);
+        let hello = build_peer_handshake_message(0xabcd);
         assert_eq!(send_and_read_echo(&mut stream, &hello), hello);
-        let link = proxy.link_counters(LinkEnd::Node(0), LinkEnd::Node(1));
+        let link = proxy.link_traffic_counters(LinkEnd::Node(0), LinkEnd::Node(1));
         assert_eq!((link.relayed_bytes, link.connections), (42, 1));
-        assert_eq!(proxy.link_counters(LinkEnd::Node(1), LinkEnd::Node(0)).relayed_bytes, 42);
-        assert_eq!(proxy.link_counters(LinkEnd::Unknown, LinkEnd::Node(1)), Counters::default());
+        assert_eq!(proxy.link_traffic_counters(LinkEnd::Node(1), LinkEnd::Node(0)).relayed_bytes, 42);
+        assert_eq!(proxy.link_traffic_counters(LinkEnd::Unknown, LinkEnd::Node(1)), Counters::default());
     }
 
     #[test]
     fn blocked_link_is_one_way_and_delivers_held_bytes_after_healing() {
         let (proxy, mut stream) = connect_through_proxy();
-        send_and_read_echo(&mut stream, &hello_message(5));
+        send_and_read_echo(&mut stream, &build_peer_handshake_message(5));
         proxy.register_node(5, 0);
 
-        proxy.set_condition(LinkEnd::Node(1), LinkEnd::Node(0), LinkCondition::fully_blocked());
+        proxy.set_link_faults(LinkEnd::Node(1), LinkEnd::Node(0), LinkCondition::fully_blocked());
         stream.write_all(b"ping").unwrap();
         stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let mut echoed = [0; 4];
         assert!(stream.read_exact(&mut echoed).is_err(), "the blocked link delivers no echo");
-        assert_eq!(proxy.link_counters(LinkEnd::Node(1), LinkEnd::Node(0)).held_bytes, 4);
+        assert_eq!(proxy.link_traffic_counters(LinkEnd::Node(1), LinkEnd::Node(0)).held_bytes, 4);
         assert_eq!(
-            proxy.link_counters(LinkEnd::Node(0), LinkEnd::Node(1)).held_bytes,
+            proxy.link_traffic_counters(LinkEnd::Node(0), LinkEnd::Node(1)).held_bytes,
             0,
             "the other direction is open"
         );
@@ -610,10 +619,10 @@ mod tests {
     #[test]
     fn delay_and_bandwidth_limit_slow_down_a_link() {
         let (proxy, mut stream) = connect_through_proxy();
-        send_and_read_echo(&mut stream, &hello_message(5));
+        send_and_read_echo(&mut stream, &build_peer_handshake_message(5));
         proxy.register_node(5, 0);
 
-        proxy.set_condition(
+        proxy.set_link_faults(
             LinkEnd::Node(0),
             LinkEnd::Node(1),
             LinkCondition::with_delay(Duration::from_millis(80), Duration::from_millis(30)),
@@ -622,28 +631,28 @@ mod tests {
         send_and_read_echo(&mut stream, b"ping");
         assert!(started.elapsed() >= Duration::from_millis(50));
 
-        proxy.set_condition(LinkEnd::Node(0), LinkEnd::Node(1), LinkCondition::rate_limited(100_000));
+        proxy.set_link_faults(LinkEnd::Node(0), LinkEnd::Node(1), LinkCondition::rate_limited(100_000));
         let started = Instant::now();
         send_and_read_echo(&mut stream, &vec![1; 20_000]);
         assert!(started.elapsed() >= Duration::from_millis(190), "{:?}", started.elapsed());
 
-        let totals = proxy.total_counters();
+        let totals = proxy.total_traffic_counters();
         assert_eq!((totals.delayed_bytes, totals.rate_limited_bytes), (4, 20_000));
     }
 
     #[test]
     fn connections_are_reset_and_cut_on_request() {
         let (proxy, mut stream) = connect_through_proxy();
-        send_and_read_echo(&mut stream, &hello_message(5));
+        send_and_read_echo(&mut stream, &build_peer_handshake_message(5));
         proxy.register_node(5, 0);
 
-        proxy.cut_after_bytes(LinkEnd::Node(0), LinkEnd::Node(1), 6);
+        proxy.reset_connection_after_bytes(LinkEnd::Node(0), LinkEnd::Node(1), 6);
         assert_eq!(send_and_read_echo(&mut stream, b"ping"), b"ping");
         stream.write_all(b"pong").unwrap();
         let mut rest = Vec::new();
         let result = stream.read_to_end(&mut rest);
         assert!(result.is_err() && rest.len() <= 2, "{result:?} {rest:?}");
-        assert_eq!(proxy.total_counters().cuts, 1);
+        assert_eq!(proxy.total_traffic_counters().cuts, 1);
 
         let clients = proxy.listen_for_clients(1).unwrap();
         let mut stream = std::net::TcpStream::connect(clients).unwrap();
@@ -651,6 +660,6 @@ mod tests {
         send_and_read_echo(&mut stream, b"ping");
         assert_eq!(proxy.reset_connections(LinkEnd::Client, LinkEnd::Node(1)), 1);
         assert!(stream.read_to_end(&mut rest).is_err());
-        assert_eq!(proxy.total_counters().resets, 1);
+        assert_eq!(proxy.total_traffic_counters().resets, 1);
     }
 }

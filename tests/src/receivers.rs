@@ -78,7 +78,7 @@ impl Receivers {
             for stream in listener.incoming().map_while(Result::ok) {
                 let state = Arc::clone(&state);
                 // Serve each connection on its own thread, which ends when the sender disconnects.
-                std::thread::spawn(move || serve_connection(stream, &state));
+                std::thread::spawn(move || serve_webhook_connection(stream, &state));
             }
         });
         Ok(receivers)
@@ -86,11 +86,11 @@ impl Receivers {
 
     /// Makes `path` respond with `status`.
     pub fn set_status(&self, path: &str, status: u16) {
-        self.set_behavior(path, ReceiverBehavior::Status(status));
+        self.set_mock_receiver_behavior(path, ReceiverBehavior::Status(status));
     }
 
     /// Sets how the mock receiver responds at `path`, also for requests that it is holding.
-    pub fn set_behavior(&self, path: &str, behavior: ReceiverBehavior) {
+    pub fn set_mock_receiver_behavior(&self, path: &str, behavior: ReceiverBehavior) {
         self.state.0.lock().behaviors.insert(path.to_owned(), behavior);
         self.state.1.notify_all();
     }
@@ -111,7 +111,7 @@ impl Receivers {
     }
 }
 
-fn serve_connection(mut stream: TcpStream, (state, changed): &Shared) -> Result<()> {
+fn serve_webhook_connection(mut stream: TcpStream, (state, changed): &Shared) -> Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     if reader.fill_buf()?.first() == Some(&0x16) {
         state.lock().handshakes += 1;

@@ -60,7 +60,7 @@ impl Series {
 ///
 /// # Errors
 /// Fails if `source` cannot be read.
-pub fn series_from_source(source: &MemorySource) -> Result<Vec<Series>> {
+pub fn memory_source_to_remote_write_series(source: &MemorySource) -> Result<Vec<Series>> {
     let request = SelectRequest {
         tenant: TenantId::anonymous(),
         matchers: Vec::new(),

@@ -129,7 +129,7 @@ impl std::fmt::Display for Report {
 pub fn run_scenario(name: &str, options: Options, faults: &[Fault]) -> Result<Report> {
     let seed = options.seed;
     let cluster = Cluster::start(options).with_context(|| format!("{name}: bootstrapping"))?;
-    run_on_cluster(name, seed, cluster, 1, faults).map(|(report, _)| report)
+    run_fault_scenario_on_cluster(name, seed, cluster, 1, faults).map(|(report, _)| report)
 }
 
 /// Like [`run_scenario`], but with `background` faults active throughout. [`BackgroundFault`] must support
@@ -142,24 +142,24 @@ pub fn run_with_background_faults(
 ) -> Result<Report> {
     let seed = options.seed;
     let cluster = Cluster::start(options).with_context(|| format!("{name}: bootstrapping"))?;
-    run_on_cluster_with_background_faults(name, seed, cluster, 1, background, faults)
+    run_scenario_on_cluster_with_background_faults(name, seed, cluster, 1, background, faults)
         .map(|(report, _)| report)
 }
 
 /// Like [`run_scenario`], but uses an existing cluster and returns it. Writer IDs start at
 /// `first_writer_id`.
-pub fn run_on_cluster(
+pub fn run_fault_scenario_on_cluster(
     name: &str,
     seed: u64,
     cluster: Cluster,
     first_writer_id: u64,
     faults: &[Fault],
 ) -> Result<(Report, Cluster)> {
-    run_on_cluster_with_background_faults(name, seed, cluster, first_writer_id, &[], faults)
+    run_scenario_on_cluster_with_background_faults(name, seed, cluster, first_writer_id, &[], faults)
 }
 
-/// Like [`run_on_cluster`], but with `background` faults active throughout.
-pub fn run_on_cluster_with_background_faults(
+/// Like [`run_fault_scenario_on_cluster`], but with `background` faults active throughout.
+pub fn run_scenario_on_cluster_with_background_faults(
     name: &str,
     seed: u64,
     cluster: Cluster,
@@ -177,7 +177,7 @@ pub fn run_on_cluster_with_background_faults(
         Ok(()) => {
             let checks =
                 FinalChecks { name: &name, reads, fault_effects, fault_windows, next_writer_id, clock };
-            checks.heal_and_verify(&mut cluster, load, faults)
+            checks.heal_cluster_and_verify_data(&mut cluster, load, faults)
         }
         Err(error) => Err(add_violations_to_error(error, load, reads)),
     };
@@ -199,17 +199,17 @@ fn add_violations_to_error(error: anyhow::Error, load: Load, mut reads: Vec<Read
         Err(load_error) => return error.context(load_error),
     };
     reads.extend(finished_load.readers.into_iter().flat_map(|reader| reader.reads));
-    match check_histories(&finished_load.writers, &reads) {
+    match check_reads_against_write_histories(&finished_load.writers, &reads) {
         Ok(()) => error,
         Err(violations) => error.context(violations),
     }
 }
 
 /// Checks `reads` against the writers' histories. The error lists the first ten violations.
-pub(crate) fn check_histories(writers: &[Writer], reads: &[Read]) -> Result<()> {
+pub(crate) fn check_reads_against_write_histories(writers: &[Writer], reads: &[Read]) -> Result<()> {
     let violations: Vec<String> = writers
         .iter()
-        .flat_map(|writer| history::find_violations(writer.log(), reads))
+        .flat_map(|writer| history::find_violations(writer.request_history(), reads))
         .map(|violation| violation.to_string())
         .collect();
     let first_violations: Vec<&String> = violations.iter().take(10).collect();
@@ -231,7 +231,8 @@ pub(crate) fn save_logs(name: &str, seed: u64, logs: &str) -> Result<PathBuf> {
 /// Returns the shard of the series that a [`Writer`] sends for `instance`.
 pub fn shard_of_instance(instance: &str) -> Result<ShardId> {
     let labels = Labels::from_pairs([("__name__", "oracle"), ("instance", instance), ("job", "oracle")])?;
-    Ok(ShardMap::new_initial(SHARDS).route_sample(placement_key(&TenantId::anonymous(), &labels), 0))
+    Ok(ShardMap::new_with_equal_key_ranges(SHARDS)
+        .route_sample(placement_key(&TenantId::anonymous(), &labels), 0))
 }
 
 /// Returns an `instance` label value whose series all belong to `shard` and are distinct from those
@@ -248,7 +249,7 @@ pub fn find_instance_in_shard(shard: ShardId) -> Result<String> {
 
 /// Returns the IDs of all shards of a test cluster.
 pub fn all_shards() -> Vec<ShardId> {
-    ShardMap::new_initial(SHARDS).all_shards()
+    ShardMap::new_with_equal_key_ranges(SHARDS).all_shards()
 }
 
 impl Scenario {
@@ -291,7 +292,7 @@ impl Scenario {
         let start_ms = self.clock.now_ms();
         let active_faults = background
             .iter()
-            .map(|fault| BackgroundFault::start_fault(self, *fault))
+            .map(|fault| BackgroundFault::start_background_fault(self, *fault))
             .collect::<Result<Vec<_>>>()?;
 
         for fault in faults {
@@ -300,7 +301,7 @@ impl Scenario {
         }
 
         for active in active_faults {
-            let (fault, effects) = active.end_fault(self)?;
+            let (fault, effects) = active.end_background_fault(self)?;
             *self.fault_effects.entry(fault).or_default() += effects;
             if let Some(alerts) = &mut self.cluster.alerts {
                 alerts.record_fault(start_ms, self.clock.now_ms(), false);
@@ -317,7 +318,7 @@ impl Scenario {
 
         let (from, to) = self.disruption_window.take().unwrap_or((from, self.clock.now_ms()));
         if let Some(alerts) = &mut self.cluster.alerts
-            && fault.affects_nodes()
+            && fault.disrupts_nodes_or_network()
         {
             alerts.record_fault(from, to, fault.causes_outage());
         }
@@ -349,11 +350,16 @@ struct FinalChecks<'a> {
 impl FinalChecks<'_> {
     /// Heals the cluster, reads all data back before and after a full restart, and checks the
     /// histories.
-    fn heal_and_verify(mut self, cluster: &mut Cluster, load: Load, faults: &[Fault]) -> Result<Report> {
+    fn heal_cluster_and_verify_data(
+        mut self,
+        cluster: &mut Cluster,
+        load: Load,
+        faults: &[Fault],
+    ) -> Result<Report> {
         cluster.proxy.heal_links();
         cluster.restart_stopped_nodes()?;
         let recovery_time = cluster.wait_until_healthy(RECOVERY_TIMEOUT).context("after healing")?;
-        let alerts = check_alerts(cluster, &load, &*self.clock)?;
+        let alerts = wait_for_and_verify_alert_notifications(cluster, &load, &*self.clock)?;
 
         let finished_load = load.stop_clients()?;
         let mut writers = finished_load.writers;
@@ -370,7 +376,7 @@ impl FinalChecks<'_> {
             writers.push(writer);
         }
 
-        let writer_specs: Vec<WriterSpec> = writers.iter().map(Writer::spec).collect();
+        let writer_specs: Vec<WriterSpec> = writers.iter().map(Writer::sample_generation_spec).collect();
         let mut final_reader =
             Reader::new(FINAL_READER_ID, Arc::clone(&self.clock)).with_timeout(RECOVERY_TIMEOUT);
         read_back_from_all_nodes(&mut final_reader, &writer_specs, cluster)?;
@@ -388,11 +394,11 @@ impl FinalChecks<'_> {
         let failed_reads = finished_load.readers.iter().map(|reader| reader.failed).sum();
         self.reads.extend(finished_load.readers.into_iter().flat_map(|reader| reader.reads));
         self.reads.append(&mut final_reader.reads);
-        check_histories(&writers, &self.reads)?;
+        check_reads_against_write_histories(&writers, &self.reads)?;
         let panics = cluster.logged_panics();
         ensure!(panics.is_empty(), "panics: {panics:#?}");
 
-        let mut report = self.into_report(
+        let mut report = self.into_scenario_report(
             &writers,
             failed_reads,
             finished_load.failed_writes,
@@ -419,7 +425,7 @@ impl FinalChecks<'_> {
     /// Retries the write rounds whose outcome is unknown until all are acknowledged.
     fn retry_unacknowledged_writes(&self, writer: &mut Writer, cluster: &Cluster) -> Result<()> {
         let deadline = self.clock.monotonic_time() + RECOVERY_TIMEOUT;
-        while writer.unknown_outcome_write_count() > 0 && writer.log().rejections.is_empty() {
+        while writer.unknown_outcome_write_count() > 0 && writer.request_history().rejections.is_empty() {
             // If the retry fails, the outcome of the write stays unknown, and the loop tries again
             // until the deadline.
             let _ = writer.retry_unacknowledged_writes(&cluster.addresses[0]);
@@ -432,7 +438,7 @@ impl FinalChecks<'_> {
         Ok(())
     }
 
-    fn into_report(
+    fn into_scenario_report(
         self,
         writers: &[Writer],
         failed_reads: u64,
@@ -451,7 +457,7 @@ impl FinalChecks<'_> {
         };
 
         for writer in writers {
-            let log = writer.log();
+            let log = writer.request_history();
             let mut acked: Vec<Duration> = log.rounds.iter().filter_map(|round| round.acked).collect();
             acked.sort_unstable();
             report.acked_rounds += acked.len() as u64;
@@ -475,9 +481,13 @@ impl FinalChecks<'_> {
 
 /// Waits until the alerts have run long enough to be checked and all expected notifications have
 /// arrived. Fails if an invariant is violated or a notification is missing.
-fn check_alerts(cluster: &Cluster, load: &Load, clock: &dyn Clock) -> Result<Option<NotificationStats>> {
+fn wait_for_and_verify_alert_notifications(
+    cluster: &Cluster,
+    load: &Load,
+    clock: &dyn Clock,
+) -> Result<Option<NotificationStats>> {
     let Some(alerts) = &cluster.alerts else { return Ok(None) };
-    while clock.now_ms() < alerts.earliest_check_time_ms() {
+    while clock.now_ms() < alerts.earliest_notification_check_time_ms() {
         load.run_for(Duration::from_millis(200));
     }
 
@@ -490,7 +500,7 @@ fn check_alerts(cluster: &Cluster, load: &Load, clock: &dyn Clock) -> Result<Opt
                 return Ok(Some(stats));
             }
             Err(error) if clock.monotonic_time() > deadline => return Err(error),
-            // Missing notifications may still arrive.
+            // Keep waiting, because the missing alert notifications may still arrive.
             Err(_) => load.run_for(Duration::from_millis(500)),
         }
     }

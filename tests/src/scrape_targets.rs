@@ -50,7 +50,7 @@ impl Stubs {
             for stream in listener.incoming().map_while(Result::ok) {
                 let scrapes = Arc::clone(&scrapes);
                 // Serve each connection on its own thread, which ends when the scraper disconnects.
-                std::thread::spawn(move || serve_connection(stream, &scrapes));
+                std::thread::spawn(move || serve_scrape_connection(stream, &scrapes));
             }
         });
         Ok(stubs)
@@ -62,7 +62,7 @@ impl Stubs {
     }
 }
 
-fn serve_connection(mut stream: TcpStream, scrapes: &Mutex<Vec<Scrape>>) -> Result<()> {
+fn serve_scrape_connection(mut stream: TcpStream, scrapes: &Mutex<Vec<Scrape>>) -> Result<()> {
     let clock = SystemClock::new();
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {

@@ -2,7 +2,7 @@
 //! wire encoding but in one process. The result can be compared with a local evaluation over all
 //! series.
 
-use engine::distribute::{Fragment, Partial, Plan, Pushdown, plan_query, run_parts};
+use engine::distribute::{Fragment, Partial, Plan, Pushdown, evaluate_pushdowns, plan_query};
 use engine::{Annotation, EvalContext, EvalResult, SampleValue, Value, evaluate};
 use model::seam::fake::MemorySource;
 use model::seam::{
@@ -61,14 +61,14 @@ impl SimulatedCluster {
     }
 
     /// Returns text such as `4 shards in 2 nodes`, for failure messages.
-    pub fn describe_layout(&self) -> String {
+    pub fn format_shard_and_node_counts(&self) -> String {
         let shards: usize = self.nodes.iter().map(Vec::len).sum();
         format!("{shards} shards in {} nodes", self.nodes.len())
     }
 
     /// Returns the series of the first simulated node as one source. Their order differs from that
     /// in the source that the cluster was built from.
-    pub fn first_node_source(&self) -> impl SeriesSource + '_ {
+    pub fn first_node_series_source(&self) -> impl SeriesSource + '_ {
         MultiShardSource(&self.nodes[0])
     }
 
@@ -93,7 +93,7 @@ impl SimulatedCluster {
     ///
     /// # Errors
     /// As for [`SimulatedCluster::evaluate`].
-    pub fn transferred_bytes(
+    pub fn measure_query_transfer_bytes(
         &self,
         expr: &Expr,
         grid: StepGrid,
@@ -103,14 +103,19 @@ impl SimulatedCluster {
         let plan = plan_query(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
         let mut bytes = (0, 0);
         for node in 0..self.nodes.len() {
-            let fragment = self.encode_fragment(node, plan.parts(), ctx);
+            let fragment = self.encode_query_fragment(node, plan.pushed_down_subexpressions(), ctx);
             bytes.0 += fragment.len();
-            bytes.1 += self.run_fragment(node, &fragment)?.len();
+            bytes.1 += self.evaluate_query_fragment_on_node(node, &fragment)?.len();
         }
         Ok(bytes)
     }
 
-    fn encode_fragment(&self, node: usize, parts: &[engine::distribute::Part], ctx: &EvalContext) -> Vec<u8> {
+    fn encode_query_fragment(
+        &self,
+        node: usize,
+        parts: &[engine::distribute::Part],
+        ctx: &EvalContext,
+    ) -> Vec<u8> {
         Fragment {
             tenant: ctx.tenant.clone(),
             shards: vec![ShardId(node as u32)],
@@ -128,10 +133,11 @@ impl SimulatedCluster {
         .encode()
     }
 
-    fn run_fragment(&self, node: usize, fragment: &[u8]) -> Result<Vec<u8>, String> {
+    fn evaluate_query_fragment_on_node(&self, node: usize, fragment: &[u8]) -> Result<Vec<u8>, String> {
         let fragment = Fragment::decode(fragment).map_err(|e| e.to_string())?;
         let ctx = fragment.eval_context(QueryBudget::unlimited());
-        let partial = run_parts(&fragment.parts, &MultiShardSource(&self.nodes[node]), &ctx, node as u32);
+        let partial =
+            evaluate_pushdowns(&fragment.parts, &MultiShardSource(&self.nodes[node]), &ctx, node as u32);
         Ok(partial.map_err(|e| e.to_string())?.encode())
     }
 
@@ -148,15 +154,17 @@ impl SimulatedCluster {
         pushdown: Pushdown,
     ) -> Result<Option<EvalResult>, String> {
         let mut plan = plan_query(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
-        let sides: Vec<_> =
-            plan.broadcast_plans().map(|side| self.gather_partial_results(expr, side, ctx)).collect();
+        let sides: Vec<_> = plan
+            .broadcast_join_operand_plans()
+            .map(|side| self.gather_partial_query_results(expr, side, ctx))
+            .collect();
         for side in sides {
-            if !plan.provide_broadcast_input(side?, ctx).map_err(|e| e.to_string())? {
+            if !plan.evaluate_broadcast_join_operand(side?, ctx).map_err(|e| e.to_string())? {
                 return Ok(None);
             }
         }
 
-        let merged = self.gather_partial_results(expr, &plan, ctx)?;
+        let merged = self.gather_partial_query_results(expr, &plan, ctx)?;
         if merged.error().is_some() && pushdown != Pushdown::Nothing {
             return Ok(None);
         }
@@ -164,29 +172,39 @@ impl SimulatedCluster {
     }
 
     /// Runs the pushed-down parts of `plan` on all nodes and merges their partial results.
-    fn gather_partial_results(&self, expr: &Expr, plan: &Plan, ctx: &EvalContext) -> Result<Partial, String> {
+    fn gather_partial_query_results(
+        &self,
+        expr: &Expr,
+        plan: &Plan,
+        ctx: &EvalContext,
+    ) -> Result<Partial, String> {
         let mut partials = Vec::new();
         for node in 0..self.nodes.len() {
-            let bytes = self.run_fragment(node, &self.encode_fragment(node, plan.parts(), ctx))?;
-            let partial = Partial::decode(&bytes, plan.parts(), &ctx.budget).map_err(|e| e.to_string())?;
+            let bytes = self.evaluate_query_fragment_on_node(
+                node,
+                &self.encode_query_fragment(node, plan.pushed_down_subexpressions(), ctx),
+            )?;
+            let partial = Partial::decode(&bytes, plan.pushed_down_subexpressions(), &ctx.budget)
+                .map_err(|e| e.to_string())?;
             if partial.encode() != bytes {
                 return Err(format!("a partial of {expr} changes in an encoding round trip"));
             }
             partials.push(partial);
         }
 
-        let decode =
-            |bytes: &[u8]| Partial::decode(bytes, plan.parts(), &ctx.budget).map_err(|e| e.to_string());
+        let decode = |bytes: &[u8]| {
+            Partial::decode(bytes, plan.pushed_down_subexpressions(), &ctx.budget).map_err(|e| e.to_string())
+        };
         let bytes: Vec<Vec<u8>> = partials.iter().map(Partial::encode).collect();
 
         // Merging the partial results one by one in order, and in pairs in reverse order, must
         // produce the same bytes.
-        let mut forwards = plan.empty_partial(&ctx.budget);
+        let mut forwards = plan.empty_partial_result(&ctx.budget);
         for partial in partials {
             forwards.merge(partial).map_err(|e| e.to_string())?;
         }
 
-        let mut backwards = plan.empty_partial(&ctx.budget);
+        let mut backwards = plan.empty_partial_result(&ctx.budget);
         for pair in bytes.rchunks(2) {
             let mut merged = decode(&pair[pair.len() - 1])?;
             for encoded in &pair[..pair.len() - 1] {
@@ -331,7 +349,8 @@ impl SeriesIter for MultiShardIter<'_> {
                 && current.next_series(out)?
             {
                 if let Some(names) = &self.projection.labels {
-                    out.labels = out.labels.filter_by_name(|name| names.iter().any(|wanted| wanted == name));
+                    out.labels =
+                        out.labels.filter_labels_by_name(|name| names.iter().any(|wanted| wanted == name));
                 }
                 if self.projection.newest && out.histograms.is_empty() && out.starts.is_empty() {
                     let older = out.timestamps.len().saturating_sub(1);
@@ -351,7 +370,7 @@ impl SeriesIter for MultiShardIter<'_> {
 
 impl SeriesSource for MultiShardSource<'_> {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.select_projected(request, &Projection::default())
+        self.select_with_projection(request, &Projection::default())
     }
 
     fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
@@ -363,7 +382,7 @@ impl SeriesSource for MultiShardSource<'_> {
         true
     }
 
-    fn select_projected<'a>(
+    fn select_with_projection<'a>(
         &'a self,
         request: &SelectRequest,
         projection: &Projection,

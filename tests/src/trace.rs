@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use tempfile::TempDir;
 
 /// Returns the reason why this machine cannot inject system call faults, or `None` if it can.
-pub fn missing_prerequisite() -> Option<String> {
+pub fn reason_fault_injection_is_unavailable() -> Option<String> {
     let found = ["/usr/bin/strace", "/bin/strace"].iter().any(|path| Path::new(path).is_file());
     (!found).then(|| "it needs strace".to_owned())
 }
@@ -22,7 +22,7 @@ pub struct SyscallInjector {
 impl SyscallInjector {
     /// Starts failing or delaying system calls of process `pid` as `inject` specifies, such as
     /// `fdatasync:error=EIO` or `fdatasync:delay_enter=500000`.
-    pub fn attach_to_process(pid: u32, inject: &str) -> Result<Self> {
+    pub fn attach_strace_to_process(pid: u32, inject: &str) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let syscall = inject.split(':').next().unwrap_or(inject);
 
@@ -37,7 +37,7 @@ impl SyscallInjector {
                 &format!("inject={inject}"),
                 "-o",
             ])
-            .arg(Self::trace_file(&dir))
+            .arg(Self::strace_output_path(&dir))
             .args(["-p", &pid.to_string()])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -46,13 +46,13 @@ impl SyscallInjector {
         Ok(Self { child, dir })
     }
 
-    fn trace_file(dir: &TempDir) -> PathBuf {
+    fn strace_output_path(dir: &TempDir) -> PathBuf {
         dir.path().join("trace")
     }
 
     /// Returns the number of system calls that were failed or delayed so far.
-    pub fn injected_calls(&self) -> Result<usize> {
-        count_injected_calls(&Self::trace_file(&self.dir))
+    pub fn injected_fault_count(&self) -> Result<usize> {
+        count_faults_in_strace_output(&Self::strace_output_path(&self.dir))
     }
 }
 
@@ -65,7 +65,7 @@ impl Drop for SyscallInjector {
 }
 
 /// Counts the failed or delayed system calls in the strace output `file`.
-pub fn count_injected_calls(file: &Path) -> Result<usize> {
+pub fn count_faults_in_strace_output(file: &Path) -> Result<usize> {
     let trace = match std::fs::read_to_string(file) {
         Ok(trace) => trace,
         // The trace file does not exist until strace has attached.

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::node::Node;
 use tests::peer::{debian_prometheus, start_prometheus};
 use tests::power::{self, Disk};
@@ -45,7 +45,7 @@ fn write_scrape_and_forward_config(dir: &Path, stubs: &Stubs, targets: &[&str], 
 
 /// Returns the distinct sequence numbers of the scrapes of `path` that reached `sink`, in order of
 /// first arrival.
-fn forwarded_scrapes(sink: &Sink, path: &str) -> Vec<i64> {
+fn forwarded_scrape_numbers(sink: &Sink, path: &str) -> Vec<i64> {
     let mut seen = std::collections::BTreeSet::new();
     let samples = sink.accepted_samples(METRIC, &[("job", path), ("site", "north")]);
     samples.iter().map(|(_, value)| *value as i64).filter(|number| seen.insert(*number)).collect()
@@ -68,7 +68,7 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
 
     let mut agent = Node::start(&data, &flags)?;
     agent.poll_until_some(TIMEOUT, "samples arrive", |_| {
-        Ok((forwarded_scrapes(&sink, "b").len() > 5).then_some(()))
+        Ok((forwarded_scrape_numbers(&sink, "b").len() > 5).then_some(()))
     })?;
     ensure!(!data.try_exists()?, "an agent has no store");
     let (status, response) = agent.http_get("/api/v1/query?query=up")?;
@@ -95,13 +95,13 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
     let scrape_count = stubs.recorded_scrapes().len() as i64;
     agent.poll_until_some(TIMEOUT, "everything arrives", |_| {
         let has_caught_up =
-            |path| forwarded_scrapes(&sink, path).last().is_some_and(|number| *number >= scrape_count);
+            |path| forwarded_scrape_numbers(&sink, path).last().is_some_and(|number| *number >= scrape_count);
         Ok((has_caught_up("a") && has_caught_up("b")).then_some(()))
     })?;
 
     let scrapes = stubs.recorded_scrapes();
     for path in ["a", "b"] {
-        let arrived = forwarded_scrapes(&sink, path);
+        let arrived = forwarded_scrape_numbers(&sink, path);
         ensure!(arrived.is_sorted(), "out of order: {arrived:?}");
         let scraped = (0..scrape_count).filter(|number| scrapes[*number as usize].path.ends_with(path));
         let lost: Vec<i64> = scraped.filter(|number| !arrived.contains(number)).collect();
@@ -137,7 +137,7 @@ fn query_prometheus_value(address: &str, expression: &str) -> Result<Option<f64>
 #[test]
 fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
     let prometheus = debian_prometheus();
-    if !can_run_tier("peers", prometheus.as_ref().err().cloned()) {
+    if !has_test_prerequisites("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok(prometheus) = prometheus else { return Ok(()) };
@@ -158,7 +158,11 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
             .filter(|count| *count == 2.0))
     })?;
 
-    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(0), &LinkCondition::fully_blocked());
+    proxy.set_link_faults_in_both_directions(
+        LinkEnd::Client,
+        LinkEnd::Node(0),
+        &LinkCondition::fully_blocked(),
+    );
     let before = stubs.recorded_scrapes().len();
     node.poll_until_some(TIMEOUT, "scrapes during the outage", |_| {
         Ok((stubs.recorded_scrapes().len() > before + 20).then_some(()))
@@ -219,7 +223,7 @@ fn an_agent_rejects_unsupported_configurations() -> Result<()> {
 
 #[test]
 fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
-    if !can_run_tier("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_prerequisite()) {
         return Ok(());
     }
 

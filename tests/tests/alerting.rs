@@ -318,7 +318,7 @@ fn check_amtool_commands(run: impl Fn(&[&str]) -> Result<String>) -> Result<()> 
 #[test]
 fn amtool_works_unchanged() -> Result<()> {
     let binary_lookup = peer::debian_package_binary("prometheus-alertmanager", "amtool");
-    if !tests::can_run_tier("peers", binary_lookup.clone().err()) {
+    if !tests::has_test_prerequisites("peers", binary_lookup.clone().err()) {
         return Ok(());
     }
 
@@ -543,8 +543,9 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         // Wait only for the first notification, so that the others are still queued or in flight
         // when the node is killed.
         wait_until("the first notification of the round", || {
-            Ok(receivers
-                .find_body("/pager", |body| group_alert_name(body).starts_with(&format!("Burst{round}x"))))
+            Ok(receivers.find_body("/pager", |body| {
+                alertname_of_notification(body).starts_with(&format!("Burst{round}x"))
+            }))
         })?;
 
         let name = names.remove(holder);
@@ -566,7 +567,7 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         let requests = receivers
             .notifications_at("/pager")
             .into_iter()
-            .filter(|request| group_alert_name(&request.body) == name);
+            .filter(|request| alertname_of_notification(&request.body) == name);
         requests.map(|got| got.headers["idempotency-key"].clone()).collect::<Vec<String>>()
     };
 
@@ -589,7 +590,7 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
     Ok(())
 }
 
-fn group_alert_name(body: &Value) -> String {
+fn alertname_of_notification(body: &Value) -> String {
     body["groupLabels"]["alertname"].as_str().unwrap_or_default().to_owned()
 }
 
@@ -656,7 +657,7 @@ fn normalized_notifications(receivers: &Receivers) -> Vec<String> {
 #[test]
 fn notifications_match_debians_alertmanager() -> Result<()> {
     let binary_lookup = peer::debian_package_binary("prometheus-alertmanager", "prometheus-alertmanager");
-    if !tests::can_run_tier("peers", binary_lookup.clone().err()) {
+    if !tests::has_test_prerequisites("peers", binary_lookup.clone().err()) {
         return Ok(());
     }
 

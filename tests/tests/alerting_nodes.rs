@@ -1,6 +1,6 @@
-//! Tests alerting rules on three nodes, from the expression to the receiver, while nodes are killed
-//! (invariants I23 and I24). Also tests the fallback receivers that replace an unreachable
-//! receiver.
+//! Tests alerting rules on three nodes, from the expression to the receiver, while nodes are
+//! killed: each alert must fire on time and be notified once. Also tests the fallback receivers
+//! that replace an unreachable receiver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -49,7 +49,7 @@ receivers: [{{name: team, webhook_configs: [{{url: 'http://{address}/team'}}]}}]
 }
 
 /// Returns the idempotency keys of the notifications with `status`, by alert name.
-fn notification_keys(receivers: &Receivers, status: &str) -> BTreeMap<String, Vec<String>> {
+fn notification_idempotency_keys(receivers: &Receivers, status: &str) -> BTreeMap<String, Vec<String>> {
     let mut keys: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for request in
         receivers.notifications_at("/team").into_iter().filter(|request| request.body["status"] == status)
@@ -108,7 +108,7 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     nodes.remove(holder).kill()?;
 
     nodes[0].poll_until_some(TIMEOUT, "all firing notifications arrive", |_| {
-        Ok((notification_keys(&receivers, "firing").len() == GROUPS).then_some(()))
+        Ok((notification_idempotency_keys(&receivers, "firing").len() == GROUPS).then_some(()))
     })?;
     for request in receivers.notifications_at("/team") {
         let alert = &request.body["alerts"][0];
@@ -144,7 +144,7 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
         node.send_signal("HUP")?;
     }
     nodes[0].poll_until_some(TIMEOUT, "all resolved notifications arrive", |node| {
-        let resolved = notification_keys(&receivers, "resolved");
+        let resolved = notification_idempotency_keys(&receivers, "resolved");
         ensure!(
             resolved.len() == GROUPS,
             "only {:?}; {}",
@@ -155,10 +155,10 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     })?;
 
     ensure!(
-        notification_keys(&receivers, "resolved").values().all(|keys| keys.len() == 1),
+        notification_idempotency_keys(&receivers, "resolved").values().all(|keys| keys.len() == 1),
         "I24: each resolved notification is sent once"
     );
-    for (name, mut keys) in notification_keys(&receivers, "firing") {
+    for (name, mut keys) in notification_idempotency_keys(&receivers, "firing") {
         // All nodes were killed at once, so a notification whose outcome was not recorded is
         // repeated with the same key.
         ensure!(keys.len() <= 2, "I24: {name} was notified {} times", keys.len());
@@ -224,8 +224,8 @@ receivers:
     );
 
     receivers.set_status("/pager", 200);
-    // A notification delivered to a fallback is not repeated. The pager gets the first alert only
-    // when its group changes.
+    // A notification delivered to a fallback receiver is not repeated. The primary receiver (the
+    // pager) gets the first alert only when its alert group changes.
     let before = receivers.notifications_at("/pager").len();
     post_alert(&node, "Second", "1")?;
     node.poll_until_some(TIMEOUT, "the pager", |_| {
@@ -320,7 +320,7 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
     nodes[0].1.poll_until_some(TIMEOUT, "all alerts fire and are stored", |node| {
         let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 2", None)?;
         Ok((stored.as_array().map(Vec::len) == Some(GROUPS)
-            && notification_keys(&receivers, "firing").len() == GROUPS)
+            && notification_idempotency_keys(&receivers, "firing").len() == GROUPS)
             .then_some(()))
     })?;
 
@@ -350,15 +350,15 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
     let restart = |name: &&str| Ok(three_nodes::spawn_node(dir.path(), name, Some(&address), &flags)?.0);
     let _others = killed.iter().map(restart).collect::<Result<Vec<Node>>>()?;
     survivor.poll_until_some(TIMEOUT, "the built-in alert is resolved", |_| {
-        Ok(notification_keys(&receivers, "resolved").remove(QUORUM_LOST))
+        Ok(notification_idempotency_keys(&receivers, "resolved").remove(QUORUM_LOST))
     })?;
     survivor.poll_until_some(TIMEOUT, "the rules' alerts are listed", |node| {
         Ok((fetch_alert_names(node)?.len() == GROUPS).then_some(()))
     })?;
 
-    let resolved = notification_keys(&receivers, "resolved");
+    let resolved = notification_idempotency_keys(&receivers, "resolved");
     ensure!(
-        resolved.len() == 1 && notification_keys(&receivers, "firing")[QUORUM_LOST].len() == 1,
+        resolved.len() == 1 && notification_idempotency_keys(&receivers, "firing")[QUORUM_LOST].len() == 1,
         "{resolved:?}"
     );
     Ok(())
@@ -378,7 +378,7 @@ fn node_without_the_lease_reports_quorum_loss_without_resolving_alerts() -> Resu
 fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    receivers.set_behavior(EXTERNAL_ALERTS_PATH, ReceiverBehavior::Rejects("Rejected"));
+    receivers.set_mock_receiver_behavior(EXTERNAL_ALERTS_PATH, ReceiverBehavior::Rejects("Rejected"));
     // Each rule group has an alert that is too large for any receiver, one that the external
     // Alertmanager rejects, and a valid one. Nodes without the alerting lease therefore also
     // evaluate all three kinds.
@@ -401,7 +401,8 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     nodes[0].poll_until_some(TIMEOUT, "all other alerts arrive", |_| {
         let accepted_externally =
             externally_accepted_alerts(&receivers, 0).iter().filter(|name| name.starts_with("Good")).count();
-        Ok((accepted_externally == GROUPS && notification_keys(&receivers, "firing").len() == 2 * GROUPS)
+        Ok((accepted_externally == GROUPS
+            && notification_idempotency_keys(&receivers, "firing").len() == 2 * GROUPS)
             .then_some(()))
     })?;
     ensure!(

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::node::{LaunchOptions, Node};
 use tests::peer::{ChildGuard, debian_prometheus, debian_prometheus_binary};
 use tests::wire::WriteRequest;
@@ -46,7 +46,7 @@ fn run_command(binary: &str, dir: &Path, args: &[&str]) -> Result<String> {
 #[test]
 fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
     let promtool = debian_prometheus_binary("promtool");
-    if !can_run_tier("peers", promtool.as_ref().err().cloned()) {
+    if !has_test_prerequisites("peers", promtool.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok(promtool) = promtool else { return Ok(()) };
@@ -261,7 +261,7 @@ fn query_range(address: &str, expression: &str, start: i64, end: i64) -> Result<
 #[test]
 fn prometheus_can_use_remote_read_and_federation() -> Result<()> {
     let binary = debian_prometheus();
-    if !can_run_tier("peers", binary.as_ref().err().cloned()) {
+    if !has_test_prerequisites("peers", binary.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok(binary) = binary else { return Ok(()) };
@@ -422,7 +422,7 @@ fn configuration_secrets_appear_in_no_response_or_log() -> Result<()> {
     })?;
 
     let mut successful_requests = 0;
-    for endpoint in api::all_endpoints() {
+    for endpoint in api::all_http_endpoints() {
         if endpoint.media == api::ResponseMedia::Events || !endpoint.methods.contains(&"GET") {
             continue;
         }
@@ -467,7 +467,7 @@ fn an_address_without_a_host_listens_on_ipv4_and_ipv6() -> Result<()> {
     let probe_args = ["-n", "sh", "-c", "ip link set lo up && ip -6 addr show dev lo | grep ::1"];
     let has_namespaces =
         Command::new("unshare").args(probe_args).output().is_ok_and(|output| output.status.success());
-    if !can_run_tier(
+    if !has_test_prerequisites(
         "root",
         (!has_namespaces).then(|| "cannot create a network namespace (unshare -n, ip)".to_owned()),
     ) {

@@ -14,7 +14,7 @@ use tests::node::Node;
 use tests::oracle::Writer;
 use tests::power::{Disk, missing_prerequisite};
 use tests::remote_write::{Series, Version, encode_v2, send_write_request};
-use tests::{can_run_tier, three_nodes};
+use tests::{has_test_prerequisites, three_nodes};
 
 const SHARDS: &str = "--cluster.shards=4";
 const ADMIN: &str = "--web.enable-admin-api";
@@ -59,7 +59,7 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
     // Record each writer's last timestamp: the snapshot must contain all samples up to it. The
     // writers continue while the snapshot is taken.
     let last_timestamps: Vec<(u64, f64)> =
-        writers.iter().map(|w| (w.spec().id, w.last_timestamp_seconds())).collect();
+        writers.iter().map(|w| (w.sample_generation_spec().id, w.last_timestamp_seconds())).collect();
     let is_done = AtomicBool::new(false);
     let addresses: Vec<String> = nodes.iter().map(|node| node.address.clone()).collect();
     let (name, concurrent_rounds) = std::thread::scope(|scope| {
@@ -202,7 +202,7 @@ fn snapshot_names(data: &Path) -> Vec<String> {
 
 #[test]
 fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
-    if !can_run_tier("root", missing_prerequisite()) {
+    if !has_test_prerequisites("root", missing_prerequisite()) {
         return Ok(());
     }
 

@@ -1,6 +1,6 @@
-//! Tests torn and corrupt files (invariant I17). A torn tail is truncated; anything else causes a
-//! precise error, for one shard or at startup, and never a wrong result or a panic. The salvage
-//! command makes a corrupt WAL usable and reports the losses.
+//! Tests torn and corrupt files. A torn tail is truncated; anything else causes a precise error,
+//! for one shard or at startup, and never a wrong result or a panic. The salvage command makes a
+//! corrupt WAL usable and reports the losses.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};

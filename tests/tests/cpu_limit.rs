@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use tests::can_run_tier;
-use tests::limits::{Cgroup, missing_prerequisite};
+use tests::has_test_prerequisites;
+use tests::limits::{Cgroup, missing_cgroup_prerequisite};
 use tests::node::Node;
 
 /// How long to wait for queries to be throttled. It excludes the time of the queries themselves,
@@ -19,7 +19,7 @@ fn query_throttled_seconds(node: &Node) -> Result<f64> {
 
 #[test]
 fn cpu_limit_throttles_long_queries_without_changing_their_results() -> Result<()> {
-    if !can_run_tier("root", missing_prerequisite()) {
+    if !has_test_prerequisites("root", missing_cgroup_prerequisite()) {
         return Ok(());
     }
 

@@ -1,5 +1,7 @@
-//! Tests invariants I1 to I4 on the real binary under random kills, SIGTERM under load, power cuts,
-//! a full disk and a failing fsync. Each test checks that its fault really happened.
+//! Tests on the real binary that acknowledged samples are kept, each sample is stored once, none is
+//! invented, and failures are reported (invariants I1 to I4 of `docs/internals/faults.md`). The
+//! faults are random kills, SIGTERM under load, power cuts, a full disk and a failing fsync. Each
+//! test checks that its fault really happened.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::node::{Node, binary_path};
 use tests::oracle::Writer;
 use tests::power::{self, Disk};
@@ -42,7 +44,7 @@ fn start_node(data: &Path) -> Result<Node> {
     Node::start(data, NO_CONFIG)
 }
 
-fn check_samples_of_all_writers(node: &Node, writers: &[Writer]) -> Result<()> {
+fn verify_stored_samples_of_all_writers(node: &Node, writers: &[Writer]) -> Result<()> {
     writers.iter().try_for_each(|writer| writer.check_stored_samples(node).map(|_| ()))
 }
 
@@ -58,7 +60,7 @@ fn kill_9_at_random_moments_loses_nothing_acknowledged() -> Result<()> {
         for writer in &mut writers {
             writer.retry_unacknowledged_writes(&node.address)?;
         }
-        check_samples_of_all_writers(&node, &writers)?;
+        verify_stored_samples_of_all_writers(&node, &writers)?;
 
         let pid = node.pid().to_string();
         // The writer threads kill the node themselves, after a different number of acknowledgements
@@ -80,7 +82,7 @@ fn kill_9_at_random_moments_loses_nothing_acknowledged() -> Result<()> {
         assert_eq!(writer.unknown_outcome_write_count(), 0);
         assert!(writer.acked_write_count() > 20, "{writer:?}");
     }
-    check_samples_of_all_writers(&node, &writers)?;
+    verify_stored_samples_of_all_writers(&node, &writers)?;
     node.kill()
 }
 
@@ -100,13 +102,13 @@ fn sigterm_under_load_finishes_accepted_writes_and_keeps_them() -> Result<()> {
     assert!(writers.iter().map(Writer::acked_write_count).sum::<usize>() >= 60, "the load ran");
 
     let node = start_node(&data)?;
-    check_samples_of_all_writers(&node, &writers)?;
+    verify_stored_samples_of_all_writers(&node, &writers)?;
     node.kill()
 }
 
 #[test]
 fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
-    if !can_run_tier("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_prerequisite()) {
         return Ok(());
     }
 
@@ -118,7 +120,7 @@ fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
         for writer in &mut writers {
             writer.retry_unacknowledged_writes(&node.address)?;
         }
-        check_samples_of_all_writers(&node, &writers)?;
+        verify_stored_samples_of_all_writers(&node, &writers)?;
 
         let pid = node.pid();
         let disk_ref = &disk;
@@ -134,17 +136,17 @@ fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
     }
 
     let node = start_node(&disk.mount_point().join("data"))?;
-    check_samples_of_all_writers(&node, &writers)?;
+    verify_stored_samples_of_all_writers(&node, &writers)?;
     for writer in &mut writers {
         writer.retry_unacknowledged_writes(&node.address)?;
     }
-    check_samples_of_all_writers(&node, &writers)?;
+    verify_stored_samples_of_all_writers(&node, &writers)?;
     node.kill()
 }
 
 #[test]
 fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Result<()> {
-    if !can_run_tier("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_prerequisite()) {
         return Ok(());
     }
 
@@ -156,7 +158,7 @@ fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Resul
         ensure!(writer.send_next_write(&node.address)?.status < 300, "writes succeed before the fault");
     }
 
-    assert!(disk.fill_completely()? > 1 << 20, "the disk was not full before");
+    assert!(disk.fill_disk_completely()? > 1 << 20, "the disk was not full before");
     let timeout = Duration::from_secs(10);
     let address = node.address.clone();
     let rejection = node.poll_until_some(timeout, "a write is rejected", |_| {
@@ -185,7 +187,7 @@ fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Resul
 
 #[test]
 fn a_failed_fsync_stops_acknowledgements_until_a_restart() -> Result<()> {
-    if !can_run_tier("tools", trace::missing_prerequisite()) {
+    if !has_test_prerequisites("tools", trace::reason_fault_injection_is_unavailable()) {
         return Ok(());
     }
 
@@ -197,14 +199,14 @@ fn a_failed_fsync_stops_acknowledgements_until_a_restart() -> Result<()> {
         ensure!(writer.send_next_write(&node.address)?.status < 300, "writes succeed before the fault");
     }
 
-    let injector = SyscallInjector::attach_to_process(node.pid(), "fdatasync:error=EIO")?;
+    let injector = SyscallInjector::attach_strace_to_process(node.pid(), "fdatasync:error=EIO")?;
     let timeout = Duration::from_secs(30);
     let address = node.address.clone();
     let rejection = node.poll_until_some(timeout, "a write is rejected", |_| {
         let reply = writer.send_next_write(&address)?;
         Ok((reply.status >= 500).then_some(reply))
     })?;
-    assert!(injector.injected_calls()? > 0, "the fault happened");
+    assert!(injector.injected_fault_count()? > 0, "the fault happened");
     assert_eq!(rejection.status, 503, "{rejection:?}");
 
     // Even when the disk works again, no write may be acknowledged, because it is unknown which

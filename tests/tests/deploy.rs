@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::SystemClock;
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
-use tests::can_run_tier;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status, poll_healthy, run_cluster_command};
+use tests::has_test_prerequisites;
 use tests::history::WriterSpec;
 use tests::node::{LaunchOptions, Node, binary_path};
 use tests::oracle::{Reader, Writer};
@@ -51,7 +51,7 @@ fn chart_check_command(args: &[&str]) -> Result<Option<Command>> {
         Ok((helm, python))
     });
 
-    if !can_run_tier("peers", found.as_ref().err().map(|error| format!("{error:#}"))) {
+    if !has_test_prerequisites("peers", found.as_ref().err().map(|error| format!("{error:#}"))) {
         return Ok(None);
     }
 
@@ -73,7 +73,7 @@ fn the_chart_is_valid_for_kubernetes() -> Result<()> {
 
 #[test]
 fn debian_package_can_be_installed_upgraded_and_removed() -> Result<()> {
-    if !can_run_tier("root", packets::missing_prerequisite()) {
+    if !has_test_prerequisites("root", packets::missing_prerequisite()) {
         return Ok(());
     }
     let output = run_command(Command::new(script_path("package-check.sh")).arg(binary_path()))?;
@@ -103,7 +103,7 @@ impl Pods {
         let count = rendered.len();
         let host_bytes = (FIRST_HOST_BYTE..).take(count).collect();
         let pods = Self { dir: dir.to_owned(), network: PacketNetwork::new(max_pods)?, rendered, host_bytes };
-        (0..count).try_for_each(|index| pods.prepare_pod(index))?;
+        (0..count).try_for_each(|index| pods.create_pod_files_and_volume(index))?;
         pods.write_hosts_files()?;
 
         let mut nodes = (0..count).map(|index| pods.start_pod(index)).collect::<Result<Vec<_>>>()?;
@@ -133,7 +133,7 @@ impl Pods {
     }
 
     /// Creates the files, arguments and volume that the chart and the kubelet provide to a pod.
-    fn prepare_pod(&self, index: usize) -> Result<()> {
+    fn create_pod_files_and_volume(&self, index: usize) -> Result<()> {
         let dir = self.pod_dir(index)?;
         let pod = &self.rendered[index];
         let files = dir.join("files");
@@ -169,7 +169,7 @@ impl Pods {
 
         self.rendered = rendered;
         self.host_bytes.extend((FIRST_HOST_BYTE..).take(self.rendered.len()).skip(self.host_bytes.len()));
-        (0..self.rendered.len()).try_for_each(|index| self.prepare_pod(index))?;
+        (0..self.rendered.len()).try_for_each(|index| self.create_pod_files_and_volume(index))?;
         self.write_hosts_files()
     }
 
@@ -298,7 +298,7 @@ fn render_pods(flags: &[&str]) -> Result<Option<Vec<Value>>> {
 
 #[test]
 fn scaling_the_chart_from_three_to_five_pods_and_back_fails_no_request() -> Result<()> {
-    if !can_run_tier("root", packets::missing_prerequisite()) {
+    if !has_test_prerequisites("root", packets::missing_prerequisite()) {
         return Ok(());
     }
     let scale_out_flags = ["--set=replicas=5", "--set=extraArgs={--web.enable-admin-api}"];
@@ -315,7 +315,7 @@ fn scaling_the_chart_from_three_to_five_pods_and_back_fails_no_request() -> Resu
 
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 30)).collect();
     let mut reader = Reader::new(0, Arc::new(SystemClock::new()));
-    let writer_spec = writers[0].spec();
+    let writer_spec = writers[0].sample_generation_spec();
     let failed = std::thread::scope(|scope| {
         let mut client_threads: Vec<_> =
             writers.iter_mut().map(|writer| scope.spawn(|| service.write_until_stopped(writer))).collect();
@@ -402,7 +402,7 @@ fn scale_in_to_three_pods(nodes: &mut Vec<Node>, service: &Service) -> Result<()
 
 #[test]
 fn scraping_queries_and_alerting_work_in_separate_pods() -> Result<()> {
-    if !can_run_tier("root", packets::missing_prerequisite()) {
+    if !has_test_prerequisites("root", packets::missing_prerequisite()) {
         return Ok(());
     }
 

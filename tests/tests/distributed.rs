@@ -47,22 +47,25 @@ fn two_metrics_with_target_info() -> MemorySource {
 }
 
 #[test]
-fn every_pushdown_rule_pushes_the_listed_parts_and_matches_local_evaluation() {
+fn every_pushdown_rule_pushes_the_listed_subexpressions_and_matches_local_evaluation() {
     let source = two_metrics_with_target_info();
     for row in TABLE {
         let expr = parse(row.example, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{}: {e}", row.example));
         for instant in [false, true] {
-            let grid =
-                if instant { StepGrid::instant(60_000) } else { StepGrid::range(60_000, 840_000, 30_000) };
-            let ctx = eval_context(grid.end(), instant, Features::default());
+            let grid = if instant {
+                StepGrid::for_instant_query(60_000)
+            } else {
+                StepGrid::for_range_query(60_000, 840_000, 30_000)
+            };
+            let ctx = eval_context(grid.last_step_time(), instant, Features::default());
             let plan = plan_query(&expr, grid, &ctx, Pushdown::Everything).unwrap();
             let pushed: Vec<&str> = plan
-                .parts()
+                .pushed_down_subexpressions()
                 .iter()
                 .filter(|p| p.kind() != engine::distribute::PartKind::Series)
-                .map(engine::distribute::Part::text)
+                .map(engine::distribute::Part::promql_text)
                 .collect();
-            assert_eq!(pushed, row.pushed, "{:?}", row.construct_names());
+            assert_eq!(pushed, row.pushed, "{:?}", row.promql_construct_names());
 
             let expected = evaluate_locally(&expr, grid, &source, &ctx);
             assert!(expected.is_ok(), "{}: {expected:?}", row.example);
@@ -80,7 +83,7 @@ fn every_pushdown_rule_pushes_the_listed_parts_and_matches_local_evaluation() {
 fn the_documentation_shows_the_pushdown_table() {
     let mut expected = String::from("| what | where | why |\n|---|---|---|\n");
     for row in TABLE {
-        let constructs = row.construct_names().join("`, `");
+        let constructs = row.promql_construct_names().join("`, `");
         let pushed = row.pushed.join("`, `");
         let pushed = if pushed.is_empty() { "nothing".to_owned() } else { format!("`{pushed}`") };
         expected += &format!(
@@ -127,12 +130,12 @@ fn random_distributed_queries_match_local_evaluation() {
                 parse(&text, &ParseOptions::ALL).unwrap_or_else(|e| panic!("seed {seed}: {text}: {e}"));
 
             let instant = random.chance_one_in(4);
-            let start = random.next_below(TIME_RANGE_MS.1 as usize) as i64;
-            let step = [15_000, 30_000, 61_000][random.next_below(3)];
+            let start = random.next_random_below(TIME_RANGE_MS.1 as usize) as i64;
+            let step = [15_000, 30_000, 61_000][random.next_random_below(3)];
             let grid = if instant {
-                StepGrid::instant(start)
+                StepGrid::for_instant_query(start)
             } else {
-                StepGrid::range(start, TIME_RANGE_MS.1 + 60_000, step)
+                StepGrid::for_range_query(start, TIME_RANGE_MS.1 + 60_000, step)
             };
             let features = Features {
                 delayed_name_removal: random.chance_one_in(2),
@@ -153,7 +156,7 @@ fn random_distributed_queries_match_local_evaluation() {
                     let plan = plan_query(&expr, grid, &ctx, Pushdown::Everything).unwrap();
                     let is_pushed =
                         |p: &engine::distribute::Part| p.kind() != engine::distribute::PartKind::Series;
-                    pushed += usize::from(plan.parts().iter().any(is_pushed));
+                    pushed += usize::from(plan.pushed_down_subexpressions().iter().any(is_pushed));
                 }
             }
 
@@ -175,9 +178,12 @@ fn random_distributed_queries_match_local_evaluation() {
                         .push(format!("seed {seed}, {layout}, {features:?}, {grid:?}: {text}\n{difference}"));
                 }
             };
-            check("in another order", evaluate_locally(&expr, grid, &reordered.first_node_source(), &ctx));
+            check(
+                "in another order",
+                evaluate_locally(&expr, grid, &reordered.first_node_series_source(), &ctx),
+            );
             for cluster in &clusters {
-                check(&cluster.describe_layout(), cluster.evaluate(&expr, grid, &ctx));
+                check(&cluster.format_shard_and_node_counts(), cluster.evaluate(&expr, grid, &ctx));
             }
         }
     }
@@ -209,12 +215,13 @@ fn aggregation_pushdown_transfers_far_fewer_bytes_than_raw_series() {
     }
 
     let cluster = SimulatedCluster::from_source(&source, 8, 3);
-    let grid = StepGrid::range(300_000, 3_600_000, 15_000);
+    let grid = StepGrid::for_range_query(300_000, 3_600_000, 15_000);
     let ctx = eval_context(3_600_000, false, Features::default());
     let expr = parse("sum by (job) (rate(c_total[5m]))", &ParseOptions::ALL).unwrap();
 
-    let (fragments, partials) = cluster.transferred_bytes(&expr, grid, &ctx, Pushdown::Everything).unwrap();
-    let (_, moved) = cluster.transferred_bytes(&expr, grid, &ctx, Pushdown::Nothing).unwrap();
+    let (fragments, partials) =
+        cluster.measure_query_transfer_bytes(&expr, grid, &ctx, Pushdown::Everything).unwrap();
+    let (_, moved) = cluster.measure_query_transfer_bytes(&expr, grid, &ctx, Pushdown::Nothing).unwrap();
     println!(
         "sum by (job) of 200 series, {} steps, 3 nodes: {fragments} bytes of fragments, {partials} of partials; \
          {moved} bytes when the series move",
@@ -227,7 +234,7 @@ fn aggregation_pushdown_transfers_far_fewer_bytes_than_raw_series() {
 fn joins_broadcast_their_small_side_only_if_the_result_stays_exact() {
     let source = two_metrics_with_target_info();
     let cluster = SimulatedCluster::from_source(&source, 8, 3);
-    let grid = StepGrid::range(60_000, 840_000, 30_000);
+    let grid = StepGrid::for_range_query(60_000, 840_000, 30_000);
     for (text, is_sent) in [
         ("sum by (le) (rate(x[5m]) * on (instance) group_left () target_info)", true),
         ("avg(topk by (instance) (1, target_info) / on (instance) group_right () x)", true),
@@ -245,10 +252,14 @@ fn joins_broadcast_their_small_side_only_if_the_result_stays_exact() {
     ] {
         let expr = parse(text, &ParseOptions::ALL).unwrap();
         for delayed_name_removal in [false, true] {
-            let ctx =
-                eval_context(grid.end(), false, Features { delayed_name_removal, ..Features::default() });
+            let ctx = eval_context(
+                grid.last_step_time(),
+                false,
+                Features { delayed_name_removal, ..Features::default() },
+            );
             let has_input =
-                plan_query(&expr, grid, &ctx, Pushdown::Joins).unwrap().broadcast_plans().len() > 0;
+                plan_query(&expr, grid, &ctx, Pushdown::Joins).unwrap().broadcast_join_operand_plans().len()
+                    > 0;
             let sent = has_input
                 && cluster.evaluate_with_pushdown(&expr, grid, &ctx, Pushdown::Joins).unwrap().is_some();
             assert_eq!(sent, is_sent, "{text}");
@@ -269,8 +280,8 @@ fn joins_broadcast_their_small_side_only_if_the_result_stays_exact() {
 fn a_parallel_query_fits_the_memory_budget_of_a_single_threaded_one() {
     let source = two_metrics_with_target_info();
     let expr = parse("stddev by (le) (rate(x[5m]))", &ParseOptions::ALL).unwrap();
-    let grid = StepGrid::range(60_000, 840_000, 100);
-    let ctx = eval_context(grid.end(), false, Features::default());
+    let grid = StepGrid::for_range_query(60_000, 840_000, 100);
+    let ctx = eval_context(grid.last_step_time(), false, Features::default());
     let expected = evaluate_locally(&expr, grid, &source, &ctx);
     let tight = EvalContext { budget: QueryBudget::new(ctx.budget.peak_bytes()), ..ctx };
     assert_eq!(
@@ -279,7 +290,7 @@ fn a_parallel_query_fits_the_memory_budget_of_a_single_threaded_one() {
             &evaluate_locally(
                 &expr,
                 grid,
-                &SimulatedCluster::from_source(&source, 8, 1).first_node_source(),
+                &SimulatedCluster::from_source(&source, 8, 1).first_node_series_source(),
                 &tight
             ),
             ""

@@ -24,7 +24,7 @@ fn start_node(dir: &Path, flags: &[&str]) -> Result<Node> {
     Node::start(&dir.join("data"), &[&[&config, "--storage.tsdb.retention.time=0s"], flags].concat())
 }
 
-fn write_series(node: &Node, tenant: Option<&str>, series: &[Series]) -> Result<()> {
+fn remote_write_series_to_node(node: &Node, tenant: Option<&str>, series: &[Series]) -> Result<()> {
     let response = send_write_request(&mut node.client(), Version::V2, tenant, &encode_v2(series))?;
     ensure!(response.status == 204, "{response:?}");
     Ok(())
@@ -72,7 +72,7 @@ fn round_trip_through_promtool(
 #[test]
 fn dump_round_trips_through_promtool_and_reports_omitted_samples() -> Result<()> {
     let promtool = prometheus3_binary("promtool");
-    if !tests::can_run_tier("peers", promtool.clone().err()) {
+    if !tests::has_test_prerequisites("peers", promtool.clone().err()) {
         return Ok(());
     }
 
@@ -107,7 +107,7 @@ fn dump_round_trips_through_promtool_and_reports_omitted_samples() -> Result<()>
         preserved
             .push((0..3000).fold(series, |series, k| series.with_float(START + k * 60_007, k as f64 / 3.0)));
     }
-    write_series(&node, None, &preserved)?;
+    remote_write_series_to_node(&node, None, &preserved)?;
 
     let histogram = Histogram { count: 1.0, zero_count: 1.0, ..Histogram::default() };
     let lossy = [
@@ -117,7 +117,7 @@ fn dump_round_trips_through_promtool_and_reports_omitted_samples() -> Result<()>
         named("ancient").with_float(-1, 1.0),
         named("payload").with_float(START, f64::from_bits(0x7ff8_0000_0000_0abc)),
     ];
-    write_series(&node, None, &lossy)?;
+    remote_write_series_to_node(&node, None, &lossy)?;
     preserved.extend([named("ended").with_float(START, 1.0), named("payload").with_float(START, NAN)]);
 
     let (code, text, report) = run_dump(&node, &[])?;
@@ -156,8 +156,12 @@ fn dumps_filter_by_selector_time_and_tenant_and_a_failed_dump_has_no_eof() -> Re
             series.with_float(START + k * 1000, k as f64)
         })
     };
-    write_series(&node, Some("red"), &[series("a", "x"), series("b", "x"), series("b", "y")])?;
-    write_series(&node, Some("blue"), &[series("a", "x"), series("a", "y"), series("a", "z")])?;
+    remote_write_series_to_node(&node, Some("red"), &[series("a", "x"), series("b", "x"), series("b", "y")])?;
+    remote_write_series_to_node(
+        &node,
+        Some("blue"),
+        &[series("a", "x"), series("a", "y"), series("a", "z")],
+    )?;
     let client = dir.path().join("client.yml");
     std::fs::write(&client, "http_headers: {X-Scope-OrgID: {values: [red]}}")?;
     let by_file = format!("--http.config.file={}", client.display());

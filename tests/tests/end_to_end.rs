@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::node::{Node, binary_path};
 use tests::peer::{ChildGuard, debian_prometheus, script_path};
 
@@ -117,7 +117,7 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
 #[test]
 fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart() -> Result<()> {
     let prometheus = debian_prometheus();
-    if !can_run_tier("peers", prometheus.as_ref().err().cloned()) {
+    if !has_test_prerequisites("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok(prometheus) = prometheus else { return Ok(()) };

@@ -16,8 +16,8 @@ use benches::http::{Client, percent_encode};
 use model::ShardId;
 use model::seam::{Clock, SystemClock};
 use serde_json::Value;
-use tests::can_run_tier;
 use tests::cluster::{CLUSTER_TIMEOUT, Cluster, Options};
+use tests::has_test_prerequisites;
 use tests::oracle::Writer;
 use tests::peer::{ChildGuard, debian_prometheus};
 use tests::proxy::LinkCondition;
@@ -167,7 +167,7 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
             LeaderFault::Frozen => cluster.running_node(victim).and_then(|node| node.send_signal("STOP")),
             LeaderFault::BlackHoled => {
                 for (from, to) in cluster.peer_links(victim) {
-                    cluster.proxy.set_condition(from, to, LinkCondition::fully_blocked());
+                    cluster.proxy.set_link_faults(from, to, LinkCondition::fully_blocked());
                 }
                 Ok(())
             }
@@ -208,7 +208,10 @@ fn format_failover_stats(label: &str, trials: usize, mut durations: Vec<Duration
 #[test]
 fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
     let Some(kills) = requested_leader_kills() else {
-        can_run_tier("soak", Some("ISOBAR_FAILOVER_KILLS is not set; `make soak` runs it".to_owned()));
+        has_test_prerequisites(
+            "soak",
+            Some("ISOBAR_FAILOVER_KILLS is not set; `make soak` runs it".to_owned()),
+        );
         return Ok(());
     };
 
@@ -264,7 +267,7 @@ fn query_samples(address: &str, selector: &str) -> Result<Vec<(String, String)>>
 #[test]
 fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
     let found = debian_prometheus();
-    if !can_run_tier("peers", found.as_ref().err().cloned()) {
+    if !has_test_prerequisites("peers", found.as_ref().err().cloned()) {
         return Ok(());
     }
 
@@ -399,14 +402,14 @@ fn idle_shards_accept_writes_and_keep_their_leaders_under_high_latency() -> Resu
         writers.push(writer.with_timeout(CLUSTER_TIMEOUT));
     }
 
-    cluster.proxy.set_baseline(&LinkCondition::with_delay(ROUND_TRIP / 2, Duration::ZERO));
+    cluster.proxy.set_baseline_link_faults(&LinkCondition::with_delay(ROUND_TRIP / 2, Duration::ZERO));
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     for writer in &mut writers {
         ensure!(writer.send_next_write(&cluster.addresses[0])?.status < 300, "{writer:?}");
     }
 
     let before = wait_for_balanced_leaders(&cluster)?;
-    let delayed = cluster.proxy.total_counters().delayed_bytes;
+    let delayed = cluster.proxy.total_traffic_counters().delayed_bytes;
     for node in 0..cluster.len() {
         for node in 0..cluster.len() {
             let groups = cluster.shard_leaders(0)?.iter().filter(|leader| **leader == node).count();
@@ -423,7 +426,7 @@ fn idle_shards_accept_writes_and_keep_their_leaders_under_high_latency() -> Resu
             writer.check_stored_samples(cluster.running_node(node)?)?;
         }
     }
-    ensure!(cluster.proxy.total_counters().delayed_bytes > delayed, "nothing was delayed");
+    ensure!(cluster.proxy.total_traffic_counters().delayed_bytes > delayed, "nothing was delayed");
     ensure!(
         before == leader_terms(&cluster)?,
         "leaders changed: {before:?}, then {:?}",
@@ -444,7 +447,10 @@ fn read_cpu_ticks() -> Result<(u64, u64)> {
 #[test]
 fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     let Some(minutes) = env_var_as_number("ISOBAR_BUSY_MINUTES") else {
-        can_run_tier("soak", Some("ISOBAR_BUSY_MINUTES is not set; `make soak` runs it".to_owned()));
+        has_test_prerequisites(
+            "soak",
+            Some("ISOBAR_BUSY_MINUTES is not set; `make soak` runs it".to_owned()),
+        );
         return Ok(());
     };
 

@@ -60,7 +60,7 @@ fn f16_huge_scrapes_writes_and_deletions_keep_i1_to_i6_i11_i25() -> Result<()> {
 
 #[test]
 fn f12_restart_from_a_stale_data_directory_keeps_i1_to_i6_i13_i14() -> Result<()> {
-    let disks = options_for_requirements(121, &[Requirement::Disks]);
+    let disks = cluster_options_if_requirements_met(121, &[Requirement::Disks]);
     let mut faults = vec![Fault::StaleDirectory];
     if disks.is_some() {
         // Cut the power soon after the node with the stale data directory has recovered: the copied
@@ -72,7 +72,9 @@ fn f12_restart_from_a_stale_data_directory_keeps_i1_to_i6_i13_i14() -> Result<()
 
 #[test]
 fn f10_clocks_ahead_at_startup_keep_i1_to_i6_i18() -> Result<()> {
-    let Some(options) = options_for_requirements(102, &[Requirement::Clocks]) else { return Ok(()) };
+    let Some(options) = cluster_options_if_requirements_met(102, &[Requirement::Clocks]) else {
+        return Ok(());
+    };
     run_scenario_and_print_report("f10-start", options, &[Fault::ClockAheadAtStart])
 }
 
@@ -84,8 +86,8 @@ fn f5_slow_throttled_and_reset_connections_keep_i1_to_i6_i11() -> Result<()> {
 
 /// Returns cluster options that provide `requirements`, or `None` if this machine cannot meet them
 /// all.
-fn options_for_requirements(seed: u64, requirements: &[Requirement]) -> Option<Options> {
-    requirements.iter().all(|need| need.is_met()).then(|| Options {
+fn cluster_options_if_requirements_met(seed: u64, requirements: &[Requirement]) -> Option<Options> {
+    requirements.iter().all(|need| need.is_met_by_this_machine()).then(|| Options {
         disk_megabytes: requirements.contains(&Requirement::Disks).then_some(1_000),
         clocks: requirements.contains(&Requirement::Clocks),
         namespaces: requirements.contains(&Requirement::Namespaces),
@@ -96,9 +98,9 @@ fn options_for_requirements(seed: u64, requirements: &[Requirement]) -> Option<O
 
 #[test]
 fn f2_f6_power_cuts_and_full_disks_keep_i1_to_i6_i14_i15() -> Result<()> {
-    let Some(options) = options_for_requirements(21, &[Requirement::Disks]) else { return Ok(()) };
+    let Some(options) = cluster_options_if_requirements_met(21, &[Requirement::Disks]) else { return Ok(()) };
     let mut faults = vec![Fault::PowerCutLeader, Fault::PowerCutAll];
-    if Requirement::Strace.is_met() {
+    if Requirement::Strace.is_met_by_this_machine() {
         faults.push(Fault::PowerCutSlowDisks);
     }
     faults.extend([Fault::FullDiskLeader, Fault::FullDiskQuorum, Fault::FullDiskAll]);
@@ -107,7 +109,7 @@ fn f2_f6_power_cuts_and_full_disks_keep_i1_to_i6_i14_i15() -> Result<()> {
 
 #[test]
 fn f7_f9_failing_and_slow_disks_keep_i1_to_i6_i11_i16_i17() -> Result<()> {
-    let Some(plain) = options_for_requirements(71, &[Requirement::Strace]) else { return Ok(()) };
+    let Some(plain) = cluster_options_if_requirements_met(71, &[Requirement::Strace]) else { return Ok(()) };
     let mut faults = vec![
         Fault::SlowFsync,
         Fault::FsyncFails,
@@ -115,7 +117,7 @@ fn f7_f9_failing_and_slow_disks_keep_i1_to_i6_i11_i16_i17() -> Result<()> {
         Fault::ReadsFail,
         Fault::RenamesFail,
     ];
-    let with_disks = options_for_requirements(71, &[Requirement::Disks]);
+    let with_disks = cluster_options_if_requirements_met(71, &[Requirement::Disks]);
     if with_disks.is_some() {
         faults.push(Fault::ReadOnlyDisk);
     }
@@ -124,7 +126,9 @@ fn f7_f9_failing_and_slow_disks_keep_i1_to_i6_i11_i16_i17() -> Result<()> {
 
 #[test]
 fn f10_wrong_clocks_keep_i1_to_i6_i18() -> Result<()> {
-    let Some(options) = options_for_requirements(101, &[Requirement::Clocks]) else { return Ok(()) };
+    let Some(options) = cluster_options_if_requirements_met(101, &[Requirement::Clocks]) else {
+        return Ok(());
+    };
     let faults =
         [Fault::ClockAhead, Fault::ClockBehind, Fault::ClockFrozen, Fault::ClockSteps, Fault::ClockFast];
     run_scenario_and_print_report("f10-clocks", options, &faults)
@@ -139,19 +143,25 @@ fn f15_client_overload_keeps_i1_to_i6_i11_i25() -> Result<()> {
 
 #[test]
 fn f17_memory_and_cpu_shortage_keep_i1_to_i6_i11_i25() -> Result<()> {
-    let Some(options) = options_for_requirements(171, &[Requirement::Limits]) else { return Ok(()) };
+    let Some(options) = cluster_options_if_requirements_met(171, &[Requirement::Limits]) else {
+        return Ok(());
+    };
     run_scenario_and_print_report("f17-limits", options, &[Fault::CpuQuota, Fault::OutOfMemory])
 }
 
 #[test]
 fn f4_f5_packet_loss_keeps_i1_to_i6_i11_i13() -> Result<()> {
-    let Some(options) = options_for_requirements(45, &[Requirement::Namespaces]) else { return Ok(()) };
+    let Some(options) = cluster_options_if_requirements_met(45, &[Requirement::Namespaces]) else {
+        return Ok(());
+    };
     run_scenario_and_print_report("f4-f5-packets", options, &[Fault::PacketLoss, Fault::PacketPartition])
 }
 
 #[test]
 fn f13_nodes_die_and_freeze_at_each_step_of_a_rule_evaluation_keeping_i22_i23() -> Result<()> {
-    let Some(options) = options_for_requirements(131, &[Requirement::Alerts]) else { return Ok(()) };
+    let Some(options) = cluster_options_if_requirements_met(131, &[Requirement::Alerts]) else {
+        return Ok(());
+    };
     let faults =
         [Fault::KillRulerAtEvaluation, Fault::KillRulerAtStore, Fault::KillRulerAtNote, Fault::FreezeRuler];
     run_scenario_and_print_report("f13-rules", options, &faults)
@@ -159,7 +169,9 @@ fn f13_nodes_die_and_freeze_at_each_step_of_a_rule_evaluation_keeping_i22_i23() 
 
 #[test]
 fn f13_nodes_die_and_freeze_while_people_are_notified_i24() -> Result<()> {
-    let Some(options) = options_for_requirements(132, &[Requirement::Alerts]) else { return Ok(()) };
+    let Some(options) = cluster_options_if_requirements_met(132, &[Requirement::Alerts]) else {
+        return Ok(());
+    };
     run_scenario_and_print_report(
         "f13-notifier",
         options,
@@ -169,7 +181,9 @@ fn f13_nodes_die_and_freeze_while_people_are_notified_i24() -> Result<()> {
 
 #[test]
 fn f13_slow_busy_and_broken_alert_receivers_keep_i24() -> Result<()> {
-    let Some(options) = options_for_requirements(133, &[Requirement::Alerts]) else { return Ok(()) };
+    let Some(options) = cluster_options_if_requirements_met(133, &[Requirement::Alerts]) else {
+        return Ok(());
+    };
     let faults = [
         Fault::SlowReceiver,
         Fault::FailingReceiver,
@@ -182,7 +196,8 @@ fn f13_slow_busy_and_broken_alert_receivers_keep_i24() -> Result<()> {
 
 #[test]
 fn f4_f10_partitions_and_wrong_clocks_while_alerts_fire_keep_i22_to_i24() -> Result<()> {
-    let Some(options) = options_for_requirements(134, &[Requirement::Alerts, Requirement::Clocks]) else {
+    let Some(options) = cluster_options_if_requirements_met(134, &[Requirement::Alerts, Requirement::Clocks])
+    else {
         return Ok(());
     };
     run_scenario_and_print_report(
@@ -215,7 +230,7 @@ fn f18_config_rollout_and_rollback_keep_i22_to_i24() -> Result<()> {
 /// these faults too, but share the cores and assert no duration.
 #[test]
 fn timed_rejections_shutdown_handovers_and_deletions_meet_latency_bounds_i11_i13_i15() -> Result<()> {
-    let disks = options_for_requirements(201, &[Requirement::Disks]);
+    let disks = cluster_options_if_requirements_met(201, &[Requirement::Disks]);
     let mut faults = vec![Fault::KillTwo, Fault::IsolateLeader, Fault::TerminateStuck];
     if disks.is_some() {
         faults.push(Fault::FullDiskLeader);
@@ -231,7 +246,10 @@ fn timed_rejections_shutdown_handovers_and_deletions_meet_latency_bounds_i11_i13
 /// Returns the faults that can stay active during other faults and that this machine supports.
 fn supported_background_faults() -> Vec<Fault> {
     let possible = [Fault::SlowNetwork, Fault::SlowFsync, Fault::ClockSteps];
-    possible.into_iter().filter(|fault| fault.requirements().iter().all(|need| need.is_met())).collect()
+    possible
+        .into_iter()
+        .filter(|fault| fault.injection_requirements().iter().all(|need| need.is_met_by_this_machine()))
+        .collect()
 }
 
 #[test]
@@ -258,16 +276,19 @@ fn env_var_as_number(name: &str) -> Option<u64> {
 #[test]
 fn soak() -> Result<()> {
     let Some(minutes) = env_var_as_number("ISOBAR_SOAK_MINUTES") else {
-        tests::can_run_tier("soak", Some("ISOBAR_SOAK_MINUTES is not set; `make soak` runs it".to_owned()));
+        tests::has_test_prerequisites(
+            "soak",
+            Some("ISOBAR_SOAK_MINUTES is not set; `make soak` runs it".to_owned()),
+        );
         return Ok(());
     };
 
     let seed = env_var_as_number("ISOBAR_SOAK_SEED").unwrap_or(1);
     let met_requirements: Vec<Requirement> =
-        Requirement::ALL.into_iter().filter(|need| need.is_met()).collect();
+        Requirement::ALL.into_iter().filter(|need| need.is_met_by_this_machine()).collect();
     let supported_faults: Vec<Fault> = Fault::ALL
         .into_iter()
-        .filter(|fault| fault.requirements().iter().all(|need| met_requirements.contains(need)))
+        .filter(|fault| fault.injection_requirements().iter().all(|need| met_requirements.contains(need)))
         .collect();
     let background = supported_background_faults();
 
@@ -304,13 +325,13 @@ fn soak() -> Result<()> {
         let is_applicable = |fault: &Fault| {
             (nodes == 3 || *fault != Fault::KillTwo)
                 && if namespaces {
-                    !fault.needs_proxy()
+                    !fault.needs_fault_injection_proxy()
                         && !fault
-                            .requirements()
+                            .injection_requirements()
                             .iter()
                             .any(|need| [Requirement::Clocks, Requirement::Alerts].contains(need))
                 } else {
-                    !fault.requirements().contains(&Requirement::Namespaces)
+                    !fault.injection_requirements().contains(&Requirement::Namespaces)
                 }
         };
 
@@ -324,11 +345,12 @@ fn soak() -> Result<()> {
                 }
                 let applicable: Vec<usize> =
                     (0..remaining.len()).filter(|i| is_applicable(&remaining[*i])).collect();
-                faults.push(remaining.swap_remove(applicable[random.next_below(applicable.len())]));
+                faults.push(remaining.swap_remove(applicable[random.next_random_below(applicable.len())]));
             }
 
             let active_background: Vec<Fault> = if number % 3 == 1 && !namespaces {
-                // Skip background faults that one of the episode's faults would interfere with.
+                // Skip the continuous background faults that one of this round's `faults` would
+                // interfere with.
                 let is_undisturbed =
                     |fault: &&Fault| !faults.iter().any(|other| other.conflicts_with(**fault));
                 background.iter().filter(is_undisturbed).copied().collect()
@@ -338,7 +360,7 @@ fn soak() -> Result<()> {
 
             let name = format!("soak-{number}-{episode}");
             let seed = seed ^ number << 32 ^ episode;
-            let (report, reused) = scenario::run_on_cluster_with_background_faults(
+            let (report, reused) = scenario::run_scenario_on_cluster_with_background_faults(
                 &name,
                 seed,
                 cluster,

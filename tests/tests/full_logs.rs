@@ -11,7 +11,7 @@ use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, shard_leaders}
 use tests::node::Node;
 use tests::power::{Disk, missing_prerequisite};
 use tests::remote_write::{Series, encode_v2};
-use tests::{can_run_tier, three_nodes};
+use tests::{has_test_prerequisites, three_nodes};
 
 /// The number of series per request. Each has `LABEL_BYTES` bytes of labels, so that the WALs grow
 /// fast.
@@ -41,7 +41,7 @@ fn new_series_request(number: u64, timestamp: i64) -> Result<Vec<u8>> {
 
 #[test]
 fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Result<()> {
-    if !can_run_tier("root", missing_prerequisite()) {
+    if !has_test_prerequisites("root", missing_prerequisite()) {
         return Ok(());
     }
 
@@ -85,7 +85,7 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
         }
     }
     for i in &followers {
-        disks[*i].fill_completely()?;
+        disks[*i].fill_disk_completely()?;
     }
 
     // Write until a request is rejected: the followers first use up the disk space that their WALs

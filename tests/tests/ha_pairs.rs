@@ -151,7 +151,7 @@ impl Fault {
         ["killed", "paused", "delayed"][self as usize]
     }
 
-    fn inject_or_clear(self, replica: &mut Replica, is_active: bool, binary: &str) -> Result<()> {
+    fn inject_or_clear_fault(self, replica: &mut Replica, is_active: bool, binary: &str) -> Result<()> {
         match self {
             Self::Kill if is_active => replica.process = None,
             Self::Kill => replica.start_prometheus(binary)?,
@@ -197,7 +197,7 @@ fn wait_until_both_replicas_write(cluster: &Cluster) -> Result<Vec<Value>> {
 #[test]
 fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Result<()> {
     let binary = prometheus3_binary("prometheus");
-    if !tests::can_run_tier("peers", binary.clone().err()) {
+    if !tests::has_test_prerequisites("peers", binary.clone().err()) {
         return Ok(());
     }
 
@@ -228,7 +228,7 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
         let before = wait_until_both_replicas_write(&cluster)?;
         let active = |fault: Fault| usize::from(before[fault as usize]["activeReplica"] == "b");
         for (fault, pair) in Fault::ALL.into_iter().zip(&mut pairs) {
-            fault.inject_or_clear(&mut pair[active(fault)], true, &binary)?;
+            fault.inject_or_clear_fault(&mut pair[active(fault)], true, &binary)?;
         }
         let after = wait_for_ha_pair_status(&cluster, "a failover", |fault, pair| {
             pair["activeReplica"] == pairs[fault as usize][1 - active(fault)].name
@@ -236,7 +236,7 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
         for (fault, pair) in Fault::ALL.into_iter().zip(&mut pairs) {
             let failover = &after[fault as usize]["lastFailover"];
             assert_eq!(failover["from"], pair[active(fault)].name, "round {round}, {fault:?}: {failover}");
-            fault.inject_or_clear(&mut pair[active(fault)], false, &binary)?;
+            fault.inject_or_clear_fault(&mut pair[active(fault)], false, &binary)?;
         }
     }
 

@@ -105,7 +105,7 @@ fn check_deduplication_behind_relay(relay: &str, store: &mut Node) -> Result<()>
 #[test]
 fn ha_pair_is_deduplicated_behind_a_prometheus_relay() -> Result<()> {
     let binary = prometheus3_binary("prometheus");
-    if !tests::can_run_tier("peers", binary.clone().err()) {
+    if !tests::has_test_prerequisites("peers", binary.clone().err()) {
         return Ok(());
     }
     let binary = binary.map_err(anyhow::Error::msg)?;

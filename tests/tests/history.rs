@@ -21,7 +21,7 @@ use tests::three_nodes;
 
 #[test]
 fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
-    if !tests::can_run_tier("root", power::missing_prerequisite()) {
+    if !tests::has_test_prerequisites("root", power::missing_prerequisite()) {
         return Ok(());
     }
 
@@ -30,7 +30,7 @@ fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
     let data = disk.mount_point().join("data");
     let node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT])?;
     history.write_samples(&node)?;
-    history.delete_interval(&node, 3)?;
+    history.delete_ten_minutes_of_samples(&node, 3)?;
     let before = history.run_range_queries(&node)?;
     node.stop()?;
     ensure!(day_file_names(&data).is_empty() && !has_data_format_3(&data)?);
@@ -45,16 +45,16 @@ fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
     }
 
     let mut node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
-    history.check_query_results(&node, &before)?;
-    wait_until_sealed(&mut node, &data, 16)?;
+    history.verify_query_results_unchanged(&node, &before)?;
+    wait_for_day_file_count(&mut node, &data, 16)?;
     post_json(&node, "/api/v1/admin/tsdb/clean_tombstones", "")?;
-    history.check_query_results(&node, &before)?;
+    history.verify_query_results_unchanged(&node, &before)?;
 
     let snapshot: serde_json::Value =
         serde_json::from_str(&post_json(&node, "/api/v1/admin/tsdb/snapshot", "")?)?;
     let snapshot_dir = data.join("snapshots").join(snapshot["data"]["name"].as_str().unwrap_or_default());
     ensure!(has_data_format_3(&snapshot_dir)? && day_file_names(&snapshot_dir) == day_file_names(&data));
-    history.check_query_results(&Node::start(&snapshot_dir, &[NO_CONFIG])?, &before)
+    history.verify_query_results_unchanged(&Node::start(&snapshot_dir, &[NO_CONFIG])?, &before)
 }
 
 #[test]
@@ -84,8 +84,8 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
     }
 
     for (node, data) in nodes.iter_mut().zip(&data) {
-        wait_until_sealed(node, data, 6)?;
-        history.check_query_results(node, &before)?;
+        wait_for_day_file_count(node, data, 6)?;
+        history.verify_query_results_unchanged(node, &before)?;
     }
     let files = day_file_names(&data[0]);
     ensure!(data.iter().all(|data| day_file_names(data) == files));
@@ -103,7 +103,7 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
         Ok((day_file_names(&data[2]) == files).then_some(()))
     })?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the results are the same", |node| {
-        history.check_query_results(node, &before).map(Some)
+        history.verify_query_results_unchanged(node, &before).map(Some)
     })
 }
 
@@ -117,7 +117,7 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
     std::fs::write(&config, format!("isobar: {{retention: [{initial_rules}]}}"))?;
     let file = format!("--config.file={}", config.display());
     let flags = [&file, ADMIN, TWO_SHARDS, "--storage.tsdb.retention.time=1d", "--web.enable-lifecycle"];
-    let mut node = history.start_sealed_node(&data, &flags)?;
+    let mut node = history.start_node_with_day_files(&data, &flags)?;
 
     let rejected = write_series(
         &node,

@@ -60,7 +60,7 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms() - 4 * HOUR;
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
-    let expected = history::read_prometheus_contents(&prometheus)?;
+    let expected = history::read_all_prometheus_samples(&prometheus)?;
     drop(prometheus);
 
     let mut cluster = Cluster::start(Options::new(1))?;
@@ -81,7 +81,7 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
     // The importer's link is throttled, and blocked as soon as another time window is imported, so
     // each fault happens before the import ends.
     let import_next_window = |cluster: &Cluster, importer: &mut ChildGuard, after: i64| -> Result<i64> {
-        cluster.proxy.set_condition(
+        cluster.proxy.set_link_faults(
             LinkEnd::Client,
             LinkEnd::Node(leader),
             LinkCondition::rate_limited(500_000),
@@ -90,7 +90,7 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
             ensure!(importer.0.try_wait()?.is_none(), "{}", log()?);
             Ok(position() > Some(after))
         })?;
-        cluster.proxy.set_condition(LinkEnd::Client, LinkEnd::Node(leader), LinkCondition::fully_blocked());
+        cluster.proxy.set_link_faults(LinkEnd::Client, LinkEnd::Node(leader), LinkCondition::fully_blocked());
         position().context("a position")
     };
     let stored_samples = |cluster: &Cluster| {
@@ -143,7 +143,7 @@ fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
     let dir = dir.path();
     let snapshot = path_str(&snapshot)?;
-    let expected = history::read_prometheus_contents(&prometheus)?;
+    let expected = history::read_all_prometheus_samples(&prometheus)?;
     let counts = [
         format!("series:        {}\n", expected.len()),
         format!("samples:       {},", count_samples(&expected)),
@@ -401,7 +401,7 @@ fn imports_thanos_and_mimir_blocks() -> Result<()> {
             == minute_timestamps(start, 0, 5)
     );
 
-    // Two ingesters have the same samples, each with a part missing.
+    // Two Mimir ingesters have the same series, and each lacks some of the samples.
     let tenant = dir.join("mimir/team");
     let mimir =
         |org: &str, shard: &str| thanos(json!({"__org_id__": org, "__compactor_shard_id__": shard}), 0);
@@ -477,8 +477,8 @@ fn import_keeps_and_reports_overlapping_live_samples_and_is_not_forwarded() -> R
             });
         remote_write(&node.address, None, &[series])
     };
-    // The live replica scrapes at other times than the imported one, but evaluates rules at the
-    // same times.
+    // The HA replica that writes live samples scrapes at other times than the replica whose data is
+    // imported, but evaluates rules at the same times.
     let scraped = minute_timestamps(start + 20_000, 200, 400);
     let evaluated = minute_timestamps(start, 201, 400);
     write_live("up", &scraped)?;

@@ -54,7 +54,7 @@ impl Guide {
 
     /// Runs shell commands in the directory of the first Prometheus. Returns whether they
     /// succeeded, and their output.
-    fn run_commands(&self, commands: &str) -> Result<(bool, String)> {
+    fn run_shell_commands(&self, commands: &str) -> Result<(bool, String)> {
         let output = Command::new("bash")
             .args(["-eo", "pipefail", "-c", commands])
             .current_dir(self.dir.join("a"))
@@ -140,7 +140,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         alertmanager("amtool"),
     ];
     let binaries: Result<Vec<_>, _> = binaries.into_iter().collect();
-    if !tests::can_run_tier("peers", binaries.clone().err()) {
+    if !tests::has_test_prerequisites("peers", binaries.clone().err()) {
         return Ok(());
     }
 
@@ -226,7 +226,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     // history is missing.
     let [import, region] = guide.code_blocks_of_step(2)?;
     let [compare] = guide.code_blocks_of_step(3)?;
-    let (is_equal, output) = guide.run_commands(&compare)?;
+    let (is_equal, output) = guide.run_shell_commands(&compare)?;
     assert!(!is_equal && output.contains("orders_total"), "{output}");
 
     reload_config(isobar, &config, &(ha.clone() + region.trim_start_matches("isobar:\n")))?;
@@ -235,7 +235,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
 
     reload_config(isobar, &config, &ha)?;
     for commands in [&import, &compare] {
-        let (succeeded, output) = guide.run_commands(commands)?;
+        let (succeeded, output) = guide.run_shell_commands(commands)?;
         assert!(succeeded, "{commands}: {output}");
     }
     wait_for_query_result(isobar, all_series_present, past_ms)?;
@@ -254,7 +254,7 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
 
     let silence =
         format!("amtool --alertmanager.url=http://{old_alertmanager} silence add Lag -a ops -c known\n");
-    let (succeeded, output) = guide.run_commands(&(silence + &silences))?;
+    let (succeeded, output) = guide.run_shell_commands(&(silence + &silences))?;
     assert!(succeeded, "{output}");
     wait_for_response(isobar, "/api/v2/alerts", |alerts| alerts[0]["status"]["state"] == "suppressed")?;
 

@@ -71,14 +71,18 @@ fn the_engine_agrees_with_the_naive_evaluator() {
             let text = queries.next_query();
             let expr =
                 parse(&text, &ParseOptions::ALL).unwrap_or_else(|e| panic!("seed {seed}: {text}: {e}"));
-            let grid = StepGrid::range(
-                random.next_below(TIME_RANGE_MS.1 as usize) as i64,
+            let grid = StepGrid::for_range_query(
+                random.next_random_below(TIME_RANGE_MS.1 as usize) as i64,
                 TIME_RANGE_MS.1 + 60_000,
                 47_000,
             );
-            let ctx =
-                EvalContext::for_range_query(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
-            let expected = naive.evaluate_at_times(&expr, (0..grid.count).map(|step| grid.time_at(step)));
+            let ctx = EvalContext::for_range_query(
+                TenantId::anonymous(),
+                grid.last_step_time(),
+                QueryBudget::unlimited(),
+            );
+            let expected =
+                naive.evaluate_at_times(&expr, (0..grid.count).map(|step| grid.time_at_step(step)));
             let actual = engine::evaluate(&expr, grid, &source, &ctx);
 
             let difference = match (&expected, &actual) {

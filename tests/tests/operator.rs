@@ -12,7 +12,7 @@ use tests::scrape_targets::Stubs;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const GROUP: &str = "monitoring.coreos.com";
 
-fn operator_object(name: &str, spec: &Value) -> Value {
+fn prometheus_operator_object(name: &str, spec: &Value) -> Value {
     json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec})
 }
 
@@ -37,7 +37,7 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
             "portNumber": port, "interval": interval, "path": "/cart",
             "basicAuth": {"username": {"name": "login", "key": "user"}, "password": {"name": "login", "key": "password"}},
         });
-        operator_object("cart", &json!({"selector": {}, "podMetricsEndpoints": [endpoint]}))
+        prometheus_operator_object("cart", &json!({"selector": {}, "podMetricsEndpoints": [endpoint]}))
     };
 
     let monitors = format!("{GROUP}/v1/podmonitors");
@@ -50,15 +50,18 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
     let rule = json!({"alert": "CartIsUp", "expr": "up{job='shop/cart'} == 1"});
     api.put_object(
         &rules,
-        operator_object("cart", &json!({"groups": [{"name": "cart", "interval": "1s", "rules": [rule]}]})),
+        prometheus_operator_object(
+            "cart",
+            &json!({"groups": [{"name": "cart", "interval": "1s", "rules": [rule]}]}),
+        ),
     );
-    api.put_object(&probes, operator_object("broken", &json!({"prober": {"url": "x"}})));
+    api.put_object(&probes, prometheus_operator_object("broken", &json!({"prober": {"url": "x"}})));
 
     let alertmanager_config = json!({
         "route": {"receiver": "hook", "groupWait": "1s"},
         "receivers": [{"name": "hook", "webhookConfigs": [{"url": "http://127.0.0.1:9/"}]}],
     });
-    api.put_object(&routes, operator_object("cart", &alertmanager_config));
+    api.put_object(&routes, prometheus_operator_object("cart", &alertmanager_config));
 
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("prometheus.yml");
@@ -149,7 +152,7 @@ fn kubelets_are_discovered_from_nodes_instead_of_a_stale_service() -> Result<()>
         "selector": {"matchLabels": {"k8s-app": "kubelet"}}, "namespaceSelector": {"matchNames": ["kube-system"]},
         "jobLabel": "k8s-app", "endpoints": [{"port": "https-metrics"}],
     });
-    api.put_object(&format!("{GROUP}/v1/servicemonitors"), operator_object("kubelet", &spec));
+    api.put_object(&format!("{GROUP}/v1/servicemonitors"), prometheus_operator_object("kubelet", &spec));
 
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("prometheus.yml");

@@ -9,7 +9,7 @@ use serde_json::json;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, shard_leaders};
 use tests::node::Node;
 use tests::peer::script_path;
-use tests::{can_run_tier, three_nodes};
+use tests::{has_test_prerequisites, three_nodes};
 
 /// Returns the path of a Python interpreter with the OpenTelemetry SDK, or the reason that none is
 /// available.
@@ -26,7 +26,7 @@ fn python_with_sdk() -> Result<PathBuf, String> {
 fn the_sdk_produces_the_same_series_with_every_protocol_and_temporality() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let python = python_with_sdk();
-    if !can_run_tier("peers", python.as_ref().err().cloned()) {
+    if !has_test_prerequisites("peers", python.as_ref().err().cloned()) {
         return Ok(());
     }
     let python = python.map_err(anyhow::Error::msg)?;
@@ -109,8 +109,8 @@ fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
     let now = nodes[0].query_value("vector(time())", None)?.context("the time")? as i64;
     let timestamp_of = |step: usize| (now - 30 + step as i64) * 1000;
 
-    // The delta of step 4 is held back until after the failover. Every request is also sent to a
-    // second node, as a duplicate.
+    // Skip the OTLP delta of step 4 here; it is sent after the failover. Every request is also sent
+    // to a second node, as a duplicate.
     for step in (0..10).filter(|step| *step != 4) {
         send_delta(&mut nodes[step % 3], timestamp_of(step))?;
         send_delta(&mut nodes[(step + 1) % 3], timestamp_of(step))?;

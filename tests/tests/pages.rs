@@ -118,7 +118,7 @@ fn demo_series(end: i64) -> Vec<Series> {
 
 #[test]
 fn every_page_shows_its_content() -> Result<()> {
-    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
+    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 
@@ -581,7 +581,7 @@ fn check_pages_in_small_window(browser: &mut Browser, base_url: &str) -> Result<
 
 #[test]
 fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
-    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
+    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 

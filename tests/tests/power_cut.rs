@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, bail};
 use model::seam::SystemClock;
 use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogConfig, LogEntry, LogError, LogId, SeededBug, Vote, Wal};
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::power::{self, Disk};
 
 /// The environment variable with the directory that the child process writes to. Unset in a normal
@@ -162,7 +162,7 @@ fn writes_lost_in_power_cut(bug: &str, cut_after: usize) -> Result<Vec<String>> 
 
 #[test]
 fn acknowledged_entries_and_votes_survive_a_power_cut() -> Result<()> {
-    if !can_run_tier("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_prerequisite()) {
         return Ok(());
     }
     for cut_after in [1, 7, 50, 130, 400] {
@@ -173,7 +173,7 @@ fn acknowledged_entries_and_votes_survive_a_power_cut() -> Result<()> {
 
 #[test]
 fn a_wal_without_fsync_loses_writes_in_a_power_cut() -> Result<()> {
-    if !can_run_tier("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_prerequisite()) {
         return Ok(());
     }
     // Unsynced data may reach the disk by chance, so the power is cut at several points. At least
@@ -191,7 +191,7 @@ fn a_wal_without_fsync_loses_writes_in_a_power_cut() -> Result<()> {
 
 #[test]
 fn a_disk_is_restored_while_mounted_in_another_namespace() -> Result<()> {
-    if !can_run_tier("root", power::missing_prerequisite()) {
+    if !has_test_prerequisites("root", power::missing_prerequisite()) {
         return Ok(());
     }
 

@@ -13,7 +13,7 @@ fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-fn env_number(name: &str) -> Result<Option<u64>> {
+fn env_var_as_number(name: &str) -> Result<Option<u64>> {
     env_var(name).map(|value| value.parse().with_context(|| format!("invalid {name}"))).transpose()
 }
 
@@ -31,15 +31,16 @@ fn find_action_by_name(name: &str) -> Result<Action> {
 /// clusters, whose rules would then fall behind.
 #[test]
 fn timed_production_cluster_survives_faults_and_operator_actions() -> Result<()> {
-    let minutes = env_number("ISOBAR_SOAK_MINUTES")?;
+    let minutes = env_var_as_number("ISOBAR_SOAK_MINUTES")?;
     let is_soak = minutes.is_some();
-    let seed = env_number(if is_soak { "ISOBAR_SOAK_SEED" } else { "ISOBAR_FAULTS_SEED" })?.unwrap_or(0);
+    let seed =
+        env_var_as_number(if is_soak { "ISOBAR_SOAK_SEED" } else { "ISOBAR_FAULTS_SEED" })?.unwrap_or(0);
 
     let mut actions: Vec<Action> = match env_var("ISOBAR_PRODUCTION_ACTIONS") {
         Some(names) => names.split(',').map(find_action_by_name).collect::<Result<_>>()?,
         None => ACTIONS.iter().filter(|action| is_soak || !action.soak_only).copied().collect(),
     };
-    actions.retain(|action| !action.needs_disks || Requirement::Disks.is_met());
+    actions.retain(|action| !action.needs_disks || Requirement::Disks.is_met_by_this_machine());
 
     let prometheus = is_soak
         .then(|| env_var("ISOBAR_PROMETHEUS").map_or_else(|| prometheus3_binary("prometheus"), Ok))
@@ -47,7 +48,7 @@ fn timed_production_cluster_survives_faults_and_operator_actions() -> Result<()>
         .map_err(anyhow::Error::msg)
         .context("a long run needs Prometheus 3")?;
 
-    production::run_scenario(&Plan {
+    production::run_production_scenario(&Plan {
         seed,
         actions,
         duration: Duration::from_secs(60 * minutes.unwrap_or(0)),

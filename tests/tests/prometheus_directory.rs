@@ -8,13 +8,13 @@ use anyhow::{Result, ensure};
 use tests::node::{Node, free_loopback_address};
 
 /// Returns the mode, size and ctime of `path` and everything below it.
-fn snapshot_tree(path: &Path) -> Result<BTreeMap<PathBuf, (u32, u64, i64, i64)>> {
+fn collect_file_metadata_recursively(path: &Path) -> Result<BTreeMap<PathBuf, (u32, u64, i64, i64)>> {
     let meta = path.metadata()?;
     let mut entries =
         BTreeMap::from([(path.to_owned(), (meta.mode(), meta.size(), meta.ctime(), meta.ctime_nsec()))]);
     if meta.is_dir() {
         for entry in path.read_dir()? {
-            entries.extend(snapshot_tree(&entry?.path())?);
+            entries.extend(collect_file_metadata_recursively(&entry?.path())?);
         }
     }
     Ok(entries)
@@ -36,7 +36,7 @@ fn a_node_on_a_prometheus_directory_prints_the_import_command_and_changes_nothin
             std::fs::write(file, "{}")?;
         }
 
-        let before = snapshot_tree(&dir)?;
+        let before = collect_file_metadata_recursively(&dir)?;
         for role in [&["--role=all"][..], &["--role=query", &join]] {
             let (status, log) =
                 Node::spawn(&dir, &[&["--config.file=/dev/null"], role].concat())?.wait_for_exit()?;
@@ -45,7 +45,7 @@ fn a_node_on_a_prometheus_directory_prints_the_import_command_and_changes_nothin
                 status.code() == Some(1) && log.iter().any(|line| line.trim() == command),
                 "{role:?}: {log:#?}"
             );
-            ensure!(snapshot_tree(&dir)? == before, "{role:?} changed {name}");
+            ensure!(collect_file_metadata_recursively(&dir)? == before, "{role:?} changed {name}");
         }
     }
     Ok(())

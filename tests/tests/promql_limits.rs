@@ -26,7 +26,7 @@ fn post_form(client: &mut Client, path: &str, form: &str) -> Result<(u16, Value)
 }
 
 /// Sends a request, checks how it is rejected, and checks that the node still serves queries.
-fn expect_rejection(
+fn expect_query_rejection(
     client: &mut Client,
     path: &str,
     form: &str,
@@ -82,18 +82,18 @@ fn query_limit_errors_name_the_limit_its_value_and_its_flag() -> Result<()> {
         ),
         (format!("1{}", "+1".repeat(21)), ["more operators", "limit of 20", "--query.max-operators"]),
     ] {
-        expect_rejection(client, instant_path, &query(&text), 400, "bad_data", &expected_texts)?;
+        expect_query_rejection(client, instant_path, &query(&text), 400, "bad_data", &expected_texts)?;
         // The other endpoints that accept a query have the same limits.
         let form = format!("query={}", percent_encode(&text));
         for path in ["/api/v1/parse_query", "/api/v1/format_query"] {
-            expect_rejection(client, path, &form, 400, "bad_data", &expected_texts)?;
+            expect_query_rejection(client, path, &form, 400, "bad_data", &expected_texts)?;
         }
         let form = format!("{form}&start=0&end=600&step=60");
-        expect_rejection(client, "/api/v1/query_range", &form, 400, "bad_data", &expected_texts)?;
+        expect_query_rejection(client, "/api/v1/query_range", &form, 400, "bad_data", &expected_texts)?;
     }
 
     let selector = format!("match[]={}", percent_encode(&format!("{{a=\"{}\"}}", "x".repeat(1025))));
-    expect_rejection(
+    expect_query_rejection(
         client,
         "/api/v1/series",
         &selector,
@@ -106,7 +106,7 @@ fn query_limit_errors_name_the_limit_its_value_and_its_flag() -> Result<()> {
         format!("query={}&start=0&end={end}&step={step}", percent_encode(text))
     };
     let resolution_error = ["exceeded maximum resolution of 11,000 points per timeseries"];
-    expect_rejection(
+    expect_query_rejection(
         client,
         "/api/v1/query_range",
         &range("m", 11_001, "1"),
@@ -115,7 +115,7 @@ fn query_limit_errors_name_the_limit_its_value_and_its_flag() -> Result<()> {
         &resolution_error,
     )?;
     let ten_years = 365 * 86_400 * 10;
-    expect_rejection(
+    expect_query_rejection(
         client,
         "/api/v1/query_range",
         &range("m", ten_years, "0.001"),
@@ -125,8 +125,15 @@ fn query_limit_errors_name_the_limit_its_value_and_its_flag() -> Result<()> {
     )?;
 
     let memory_error = ["too much data into memory", "limit 262144 bytes (--query.max-memory)"];
-    expect_rejection(client, "/api/v1/query_range", &range("m", 600, "1"), 422, "execution", &memory_error)?;
-    expect_rejection(
+    expect_query_rejection(
+        client,
+        "/api/v1/query_range",
+        &range("m", 600, "1"),
+        422,
+        "execution",
+        &memory_error,
+    )?;
+    expect_query_rejection(
         client,
         "/api/v1/query_range",
         &range("count_values(\"v\", m * time())", 600, "1"),
@@ -134,12 +141,12 @@ fn query_limit_errors_name_the_limit_its_value_and_its_flag() -> Result<()> {
         "execution",
         &memory_error,
     )?;
-    expect_rejection(client, instant_path, &query("m[1h]"), 422, "execution", &memory_error)?;
+    expect_query_rejection(client, instant_path, &query("m[1h]"), 422, "execution", &memory_error)?;
     // The steps of this nested subquery alone exceed the memory limit.
     let text = "max_over_time(sum_over_time(vector(1)[1h:1ms])[1h:1ms])";
-    expect_rejection(client, instant_path, &query(text), 422, "execution", &memory_error)?;
+    expect_query_rejection(client, instant_path, &query(text), 422, "execution", &memory_error)?;
     let text = "sum_over_time(vector(1)[290y:1ms])";
-    expect_rejection(
+    expect_query_rejection(
         client,
         instant_path,
         &query(text),
@@ -150,7 +157,7 @@ fn query_limit_errors_name_the_limit_its_value_and_its_flag() -> Result<()> {
 
     let with_timeout = |limit: &str| format!("{}&timeout={limit}", query("sum(m)"));
     let timeout_error = ["query timed out", "limit 0s (the request's timeout)"];
-    expect_rejection(client, instant_path, &with_timeout("0"), 503, "timeout", &timeout_error)?;
+    expect_query_rejection(client, instant_path, &with_timeout("0"), 503, "timeout", &timeout_error)?;
     Ok(())
 }
 

@@ -16,7 +16,9 @@ use serde_json::Value;
 use tests::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
-use tests::remote_write::{Series, Version, encode_v2, send_write_request, series_from_source};
+use tests::remote_write::{
+    Series, Version, encode_v2, memory_source_to_remote_write_series, send_write_request,
+};
 
 const FEATURES: &str = "--enable-feature=promql-experimental-functions,promql-binop-fill-modifiers";
 
@@ -249,7 +251,7 @@ fn first_difference(ours: &QueryResponse, theirs: &QueryResponse) -> Option<Stri
 #[allow(clippy::print_stdout, reason = "a conformance run prints its counts")]
 fn random_queries_agree_with_prometheus_3() -> Result<()> {
     let found = env_var("ISOBAR_PROMETHEUS").map_or_else(|| prometheus3_binary("prometheus"), Ok);
-    if !tests::can_run_tier("peers", found.as_ref().err().cloned()) {
+    if !tests::has_test_prerequisites("peers", found.as_ref().err().cloned()) {
         return Ok(());
     }
     let binary = found.map_err(anyhow::Error::msg)?;
@@ -275,7 +277,8 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
         )?;
 
         let mut random = Random::new(seed);
-        let requests = split_into_ordered_requests(series_from_source(&random_series(&mut random))?)?;
+        let requests =
+            split_into_ordered_requests(memory_source_to_remote_write_series(&random_series(&mut random))?)?;
         let mut ours = node.client();
         let mut theirs = Client::new(&address);
         for client in [&mut ours, &mut theirs] {
@@ -298,11 +301,11 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
         let mut queries = QueryGenerator::new(seed, true);
         for _ in 0..QUERIES_PER_DATASET.min(count - dataset_index * QUERIES_PER_DATASET) {
             let text = queries.next_query();
-            let start = random.next_below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
+            let start = random.next_random_below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
             let (path, times) = if random.chance_one_in(4) {
                 ("/api/v1/query", format!("time={start}"))
             } else {
-                let step = [15, 30, 61][random.next_below(3)];
+                let step = [15, 30, 61][random.next_random_below(3)];
                 (
                     "/api/v1/query_range",
                     format!("start={start}&end={}&step={step}", TIME_RANGE_MS.1 / 1000 + 60),

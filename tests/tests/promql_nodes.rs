@@ -11,7 +11,7 @@ use model::seam::fake::MemorySource;
 use serde_json::Value;
 use tests::node::Node;
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
-use tests::remote_write::{Version, encode_v2, send_write_request, series_from_source};
+use tests::remote_write::{Version, encode_v2, memory_source_to_remote_write_series, send_write_request};
 
 const FLAGS: &[&str] = &[
     "--tenancy.enabled",
@@ -29,7 +29,7 @@ fn env_number(name: &str, default: u64) -> u64 {
 
 /// Writes all series of `source` in chunks, rotating over `clients`.
 fn write_round_robin(clients: &mut [Client], tenant: &str, source: &MemorySource) -> Result<()> {
-    for (index, chunk) in series_from_source(source)?.chunks(20).enumerate() {
+    for (index, chunk) in memory_source_to_remote_write_series(source)?.chunks(20).enumerate() {
         let node = index % clients.len();
         let response = send_write_request(&mut clients[node], Version::V2, Some(tenant), &encode_v2(chunk))?;
         ensure!(response.status == 204, "{}: {}", response.status, response.text);
@@ -82,11 +82,11 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
         let mut queries = QueryGenerator::new(seed, true);
         for index in 0..QUERIES_PER_DATASET.min(count - dataset_index * QUERIES_PER_DATASET) {
             let text = queries.next_query();
-            let start = random.next_below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
+            let start = random.next_random_below(TIME_RANGE_MS.1 as usize) as f64 / 1000.0;
             let (path, times) = if random.chance_one_in(4) {
                 ("/api/v1/query", format!("time={start}"))
             } else {
-                let step = [15, 30, 61][random.next_below(3)];
+                let step = [15, 30, 61][random.next_random_below(3)];
                 (
                     "/api/v1/query_range",
                     format!("start={start}&end={}&step={step}", TIME_RANGE_MS.1 / 1000 + 60),

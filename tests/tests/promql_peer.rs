@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, bail};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::node::Node;
 use tests::oracle::{SeriesToSend, encode_write_request};
 use tests::peer::start_prometheus;
@@ -28,12 +28,12 @@ impl Rng {
         self.0
     }
 
-    fn next_below(&mut self, n: usize) -> usize {
+    fn random_below(&mut self, n: usize) -> usize {
         (self.next() % n as u64) as usize
     }
 
-    fn choose_from<'a>(&mut self, options: &[&'a str]) -> &'a str {
-        options[self.next_below(options.len())]
+    fn choose_random_option<'a>(&mut self, options: &[&'a str]) -> &'a str {
+        options[self.random_below(options.len())]
     }
 }
 
@@ -51,19 +51,19 @@ fn generate_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Vec<SeriesToSe
                 let les: &[&str] = if name == "h_bucket" { &["0.1", "0.5", "2", "+Inf"] } else { &[""] };
                 let mut columns: Vec<Vec<(i64, f64)>> = vec![Vec::new(); les.len()];
                 let mut totals = vec![COUNTER_START; les.len()];
-                let offset = rng.next_below(900) as i64 + 37;
+                let offset = rng.random_below(900) as i64 + 37;
 
                 for step in 0..steps {
                     let timestamp = first_ms + step as i64 * 15_000 + offset;
-                    let event = rng.next_below(60);
+                    let event = rng.random_below(60);
                     let mut increment = 0.0;
                     for (index, column) in columns.iter_mut().enumerate() {
-                        increment += rng.next_below(8) as f64;
+                        increment += rng.random_below(8) as f64;
                         totals[index] = if event == 0 { COUNTER_START } else { totals[index] + increment };
                         match (event, name) {
                             (1..=4, _) => {}
                             (5, _) => column.push((timestamp, model::stale_nan())),
-                            (_, "g") => column.push((timestamp, rng.next_below(400) as f64 / 4.0 - 50.0)),
+                            (_, "g") => column.push((timestamp, rng.random_below(400) as f64 / 4.0 - 50.0)),
                             _ => column.push((timestamp, totals[index])),
                         }
                     }
@@ -88,11 +88,11 @@ fn generate_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Vec<SeriesToSe
 
 /// Returns a random instant vector expression, nested at most `depth` operators deep.
 fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
-    if depth == 0 || rng.next_below(6) == 0 {
-        return match rng.next_below(3) {
+    if depth == 0 || rng.random_below(6) == 0 {
+        return match rng.random_below(3) {
             0 => random_selector(rng),
             1 => {
-                let function = rng.choose_from(&[
+                let function = rng.choose_random_option(&[
                     "rate",
                     "increase",
                     "irate",
@@ -116,39 +116,49 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
             }
             _ => format!(
                 "quantile_over_time({}, {})",
-                rng.choose_from(&["0", "0.3", "0.9", "1"]),
+                rng.choose_random_option(&["0", "0.3", "0.9", "1"]),
                 random_range_selector(rng, false)
             ),
         };
     }
 
     let inner = random_vector_expr(rng, depth - 1);
-    match rng.next_below(10) {
+    match rng.random_below(10) {
         0..=2 => {
-            let grouping =
-                rng.choose_from(&["", " by (job)", " by (instance, job)", " without (job)", " by (nothing)"]);
-            match rng.next_below(6) {
+            let grouping = rng.choose_random_option(&[
+                "",
+                " by (job)",
+                " by (instance, job)",
+                " without (job)",
+                " by (nothing)",
+            ]);
+            match rng.random_below(6) {
                 // Which of several equal values `topk` selects is unspecified, but their sum is
                 // deterministic.
-                0 => format!("sum(topk{grouping}({}, {inner}))", rng.next_below(4)),
+                0 => format!("sum(topk{grouping}({}, {inner}))", rng.random_below(4)),
                 // Give `quantile`, `stddev` and `stdvar` only finite inputs: their handling of
                 // infinities and NaN has changed since Prometheus 2.42.
                 1 => format!(
                     "quantile{grouping}({}, {})",
-                    rng.choose_from(&["0.5", "0.9", "0"]),
+                    rng.choose_random_option(&["0.5", "0.9", "0"]),
                     random_selector(rng)
                 ),
                 2 => {
-                    format!("{}{grouping}({})", rng.choose_from(&["stddev", "stdvar"]), random_selector(rng))
+                    format!(
+                        "{}{grouping}({})",
+                        rng.choose_random_option(&["stddev", "stdvar"]),
+                        random_selector(rng)
+                    )
                 }
                 _ => {
-                    let aggregation = rng.choose_from(&["sum", "count", "min", "max", "avg", "group"]);
+                    let aggregation =
+                        rng.choose_random_option(&["sum", "count", "min", "max", "avg", "group"]);
                     format!("{aggregation}{grouping}({inner})")
                 }
             }
         }
         3 | 4 => {
-            let function = rng.choose_from(&[
+            let function = rng.choose_random_option(&[
                 "abs",
                 "ceil",
                 "floor",
@@ -179,15 +189,16 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
                 _ => format!("{function}({inner})"),
             }
         }
-        5 => format!("clamp({inner}, -3, {})", rng.next_below(30)),
+        5 => format!("clamp({inner}, -3, {})", rng.random_below(30)),
         6 => {
-            let operator =
-                rng.choose_from(&["+", "-", "*", "/", "%", "^", ">", "<", "==", "!=", ">= bool", "<= bool"]);
+            let operator = rng.choose_random_option(&[
+                "+", "-", "*", "/", "%", "^", ">", "<", "==", "!=", ">= bool", "<= bool",
+            ]);
             // Avoid a modulo of a standard deviation or variance: it would amplify the rounding
             // error that Prometheus has for large values.
             let operator = if operator == "%" && inner.contains("std") { "*" } else { operator };
-            let number = rng.choose_from(&["2", "0.5", "-1", "0", "NaN"]);
-            if rng.next_below(2) == 0 {
+            let number = rng.choose_random_option(&["2", "0.5", "-1", "0", "NaN"]);
+            if rng.random_below(2) == 0 {
                 format!("({inner}) {operator} {number}")
             } else {
                 format!("{number} {operator} ({inner})")
@@ -197,9 +208,10 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
             let other = random_vector_expr(rng, depth - 1);
             // Generate no filtering comparisons between vectors: unlike in Prometheus 2.42, pairs
             // that a comparison drops now count as matches in vector matching.
-            let operator = rng.choose_from(&["+", "-", "*", "/", "> bool", "== bool", "and", "or", "unless"]);
+            let operator =
+                rng.choose_random_option(&["+", "-", "*", "/", "> bool", "== bool", "and", "or", "unless"]);
             let is_set_operator = matches!(operator, "and" | "or" | "unless");
-            let matching = match rng.next_below(4) {
+            let matching = match rng.random_below(4) {
                 0 => " on (instance, job)",
                 1 => " ignoring (le)",
                 2 if !is_set_operator => " on (job) group_left",
@@ -214,8 +226,8 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
                 // fall on its own steps.
                 return inner;
             }
-            let window = rng.choose_from(&["5m:1m", "10m:2m", "4m:1m"]);
-            let function = rng.choose_from(&[
+            let window = rng.choose_random_option(&["5m:1m", "10m:2m", "4m:1m"]);
+            let function = rng.choose_random_option(&[
                 "max_over_time",
                 "avg_over_time",
                 "count_over_time",
@@ -228,38 +240,38 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
 }
 
 fn random_selector(rng: &mut Rng) -> String {
-    let name = rng.choose_from(&["a_total", "b_total", "g", "h_bucket"]);
-    let matchers = rng.choose_from(&[
+    let name = rng.choose_random_option(&["a_total", "b_total", "g", "h_bucket"]);
+    let matchers = rng.choose_random_option(&[
         "",
         r#"{job="x"}"#,
         r#"{instance=~"i[12]"}"#,
         r#"{job!="x"}"#,
         r#"{instance!~"i0|i1"}"#,
     ]);
-    let modifier = rng.choose_from(&["", "", "", " offset 2m", " offset -1m"]);
+    let modifier = rng.choose_random_option(&["", "", "", " offset 2m", " offset -1m"]);
     format!("{name}{matchers}{modifier}")
 }
 
 fn random_range_selector(rng: &mut Rng, needs_counter: bool) -> String {
-    let name = rng.choose_from(if needs_counter {
+    let name = rng.choose_random_option(if needs_counter {
         &["a_total", "b_total", "h_bucket"]
     } else {
         &["a_total", "g", "h_bucket"]
     });
-    let matchers = rng.choose_from(&["", r#"{job="y"}"#, r#"{instance=~"i[03]"}"#]);
-    let modifier = rng.choose_from(&["", "", " offset 3m"]);
-    format!("{name}{matchers}[{}]{modifier}", rng.choose_from(&["1m", "2m", "5m", "10m"]))
+    let matchers = rng.choose_random_option(&["", r#"{job="y"}"#, r#"{instance=~"i[03]"}"#]);
+    let modifier = rng.choose_random_option(&["", "", " offset 3m"]);
+    format!("{name}{matchers}[{}]{modifier}", rng.choose_random_option(&["1m", "2m", "5m", "10m"]))
 }
 
 fn random_query(rng: &mut Rng) -> String {
-    if rng.next_below(8) == 0 {
-        let q = rng.choose_from(&["0.5", "0.99", "0", "1.5"]);
+    if rng.random_below(8) == 0 {
+        let q = rng.choose_random_option(&["0.5", "0.99", "0", "1.5"]);
         return format!(
             "histogram_quantile({q}, sum by (job, le) (rate(h_bucket[{}])))",
-            rng.choose_from(&["2m", "5m"])
+            rng.choose_random_option(&["2m", "5m"])
         );
     }
-    let depth = 1 + rng.next_below(3);
+    let depth = 1 + rng.random_below(3);
     random_vector_expr(rng, depth)
 }
 
@@ -335,7 +347,7 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let binary = match tests::peer::debian_prometheus() {
         Ok(binary) => binary,
         Err(reason) => {
-            can_run_tier("peers", Some(reason));
+            has_test_prerequisites("peers", Some(reason));
             return Ok(());
         }
     };
@@ -371,9 +383,9 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let mut different = Vec::new();
     for _ in 0..queries {
         let text = random_query(&mut rng);
-        let step = [60, 120][rng.next_below(2)];
+        let step = [60, 120][rng.random_below(2)];
         // Avoid full minutes, so that no subquery step falls on a range boundary.
-        let start = first_ms / 1000 + 60 * (2 + rng.next_below(10) as i64) + 17;
+        let start = first_ms / 1000 + 60 * (2 + rng.random_below(10) as i64) + 17;
         let path = format!(
             "/api/v1/query_range?query={}&start={start}&end={}&step={step}",
             percent_encode(&text),

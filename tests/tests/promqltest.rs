@@ -24,7 +24,7 @@ struct Totals {
 
 /// Runs all scripts in `dir`. Prints the passed, failed and skipped counts of each file, and the
 /// reasons for skipped evals.
-fn run_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String>) -> Totals {
+fn run_promql_test_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String>) -> Totals {
     let entries = std::fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.expect("a readable directory").path()).collect();
     files.retain(|path| path.extension().is_some_and(|e| e == "test"));
@@ -54,7 +54,7 @@ fn run_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String>)
     }
 
     for reason in reasons.keys() {
-        tests::can_run_tier("evals", Some(reason.clone()));
+        tests::has_test_prerequisites("evals", Some(reason.clone()));
     }
     let failed = total.failures.len();
     let skipped = total.skipped;
@@ -63,7 +63,7 @@ fn run_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String>)
 }
 
 fn assert_scripts_pass(dir: &Path, run: impl FnMut(&str) -> Result<Outcome, String>) {
-    let total = run_scripts(dir, run);
+    let total = run_promql_test_scripts(dir, run);
     let failures = &total.failures;
     assert!(
         failures.is_empty(),
@@ -87,7 +87,7 @@ fn upstream_scripts_dir() -> Option<PathBuf> {
     let dir = std::env::var_os("ISOBAR_PROMQLTEST_DIR");
     if dir.is_none() {
         let reason = "ISOBAR_PROMQLTEST_DIR is not set; scripts/promqltest.sh prints its value";
-        tests::can_run_tier("upstream", Some(reason.to_owned()));
+        tests::has_test_prerequisites("upstream", Some(reason.to_owned()));
     }
     dir.map(PathBuf::from)
 }
@@ -101,7 +101,7 @@ fn assert_scripts_pass_over_http(dir: &Path) {
     let data = tempfile::tempdir().expect("a temporary directory");
     let node = Node::start(&data.path().join("data"), promqltest::FLAGS).expect("the node starts");
     let mut remote = RemoteRunner::new([node.address.as_str()]);
-    assert_scripts_pass(dir, |text| remote.run_script(text));
+    assert_scripts_pass(dir, |text| remote.run_promql_test_script(text));
 }
 
 /// Runs the scripts against three nodes with 8 shards of `replication_factor` replicas each,
@@ -112,7 +112,7 @@ fn assert_scripts_pass_on_three_nodes(dir: &Path, replication_factor: u32) {
     let flags = [&[&*factor_flag, "--cluster.shards=8"], promqltest::FLAGS].concat();
     let (nodes, _) = tests::three_nodes::start_cluster(data.path(), &flags).expect("the cluster bootstraps");
     let mut remote = RemoteRunner::new(nodes.iter().map(|node| node.address.as_str()));
-    assert_scripts_pass(dir, |text| remote.run_script(text));
+    assert_scripts_pass(dir, |text| remote.run_promql_test_script(text));
 }
 
 #[test]

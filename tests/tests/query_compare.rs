@@ -109,7 +109,7 @@ fn dashboard_fixture() -> Value {
 #[test]
 fn query_compare_treats_ha_replicas_as_equal_and_reports_real_differences() -> Result<()> {
     let prometheus = prometheus3_binary("prometheus");
-    if !tests::can_run_tier("peers", prometheus.clone().err()) {
+    if !tests::has_test_prerequisites("peers", prometheus.clone().err()) {
         return Ok(());
     }
 

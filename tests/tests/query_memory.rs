@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
-use tests::can_run_tier;
-use tests::limits::{Cgroup, missing_prerequisite};
+use tests::has_test_prerequisites;
+use tests::limits::{Cgroup, missing_cgroup_prerequisite};
 use tests::node::Node;
 use tests::remote_write::{Series, encode_v1};
 
@@ -44,7 +44,7 @@ fn sum_metrics_with_prefix(node: &Node, prefix: &str) -> Result<f64> {
 
 #[test]
 fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> {
-    if !can_run_tier("root", missing_prerequisite()) {
+    if !has_test_prerequisites("root", missing_cgroup_prerequisite()) {
         return Ok(());
     }
 

@@ -27,7 +27,7 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::node::{Node, free_loopback_address};
 use tests::peer::{ChildGuard, debian_package_binary, debian_prometheus, start_prometheus};
 use tests::three_nodes;
@@ -165,7 +165,7 @@ fn request_json(node: &Node, tenant: &str, method: &str, path: &str, body: &Valu
     Ok((status, serde_json::from_slice(&response).unwrap_or_default()))
 }
 
-fn silence_matching(pairs: &[(&str, &str)]) -> Value {
+fn build_silence_json(pairs: &[(&str, &str)]) -> Value {
     let matchers: Value = pairs
         .iter()
         .map(|(name, value)| serde_json::json!({"name": name, "value": value, "isRegex": false}))
@@ -297,7 +297,7 @@ fn prometheus_and_victoriametrics_can_be_regions() -> Result<()> {
     let binaries = debian_prometheus().and_then(|prometheus_binary| {
         Ok((prometheus_binary, debian_package_binary("victoria-metrics", "victoria-metrics")?))
     });
-    if !can_run_tier("peers", binaries.as_ref().err().cloned()) {
+    if !has_test_prerequisites("peers", binaries.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok((prometheus, victoria_binary)) = binaries else { return Ok(()) };

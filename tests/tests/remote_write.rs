@@ -13,8 +13,8 @@ use benches::http::Client;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, MetricKind};
 use serde_json::json;
-use tests::can_run_tier;
 use tests::cluster::{Cluster, Options};
+use tests::has_test_prerequisites;
 use tests::node::Node;
 use tests::peer::{ChildGuard, debian_prometheus};
 use tests::remote_write::{
@@ -207,16 +207,16 @@ struct Case {
     expected_text: &'static str,
     /// The written counts expected in the headers of a 2.0 response.
     written: [u64; 3],
-    /// The metric names and sample counts of the series with this case's `case` label that must be
-    /// stored after the request.
+    /// The series that must be stored after the request, as metric name and sample count, among
+    /// those whose `case` label names this test case.
     stored: &'static [(&'static str, f64)],
 }
 
-fn series_with_case_label(case: &str, name: &str) -> Series {
+fn series_with_test_case_label(case: &str, name: &str) -> Series {
     Series::from_labels(&[("__name__", name), ("case", case)])
 }
 
-fn modified_histogram(change: impl FnOnce(&mut Histogram)) -> Histogram {
+fn modified_exponential_histogram(change: impl FnOnce(&mut Histogram)) -> Histogram {
     let mut h = exponential_histogram();
     change(&mut h);
     h
@@ -272,8 +272,8 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
     let name: &[u8] = b"__name__";
     let histograms = |label: &'static str, bad: Histogram| {
         let series = [
-            series_with_case_label(label, "good").with_float(now, 1.0),
-            series_with_case_label(label, "bad").with_histogram(now, bad),
+            series_with_test_case_label(label, "good").with_float(now, 1.0),
+            series_with_test_case_label(label, "bad").with_histogram(now, bad),
         ];
         (encode_v2(&series), encode_v1(&series))
     };
@@ -282,28 +282,28 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
     for (label, bad, text) in [
         (
             "negative offset",
-            modified_histogram(|h| h.positive_spans[1].offset = -1),
+            modified_exponential_histogram(|h| h.positive_spans[1].offset = -1),
             "has a span with a negative offset",
         ),
         (
             "too long spans",
-            modified_histogram(|h| h.positive_spans[0].length = 9),
+            modified_exponential_histogram(|h| h.positive_spans[0].length = 9),
             "has spans that do not match its buckets",
         ),
         (
             "2^31 buckets",
-            modified_histogram(|h| h.positive_spans[1].length = 1 << 31),
+            modified_exponential_histogram(|h| h.positive_spans[1].length = 1 << 31),
             "has a bucket index out of range",
         ),
-        ("schema", modified_histogram(|h| h.schema = 60), "has an unknown schema"),
+        ("schema", modified_exponential_histogram(|h| h.schema = 60), "has an unknown schema"),
         (
             "count",
-            modified_histogram(|h| h.count = 13.0),
+            modified_exponential_histogram(|h| h.count = 13.0),
             "has a count that differs from the sum of its buckets",
         ),
         (
             "negative bucket",
-            modified_histogram(|h| (h.integer, h.positive_buckets[0]) = (false, -1.0)),
+            modified_exponential_histogram(|h| (h.integer, h.positive_buckets[0]) = (false, -1.0)),
             "has a bucket with a negative count",
         ),
     ] {
@@ -459,13 +459,13 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
         ..case(
             "empty series",
             v2,
-            encode_v2(&[series_with_case_label("empty series", "good").with_float(now, 1.0), empty]),
+            encode_v2(&[series_with_test_case_label("empty series", "good").with_float(now, 1.0), empty]),
             400,
             "must contain at least one sample or histogram",
         )
     });
 
-    let twice = series_with_case_label("twice", "same")
+    let twice = series_with_test_case_label("twice", "same")
         .with_float(now, 1.0)
         .with_float(now, 2.0)
         .with_float(now + 1, 3.0);
@@ -475,7 +475,7 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
         ..case("twice", v2, encode_v2(&[twice]), 400, "1 duplicate_timestamp")
     });
 
-    let mixed = series_with_case_label("exemplars", "e")
+    let mixed = series_with_test_case_label("exemplars", "e")
         .with_float(now, 1.0)
         .with_exemplar(now, 1.0, &[("trace_id", "b")])
         .with_exemplar(now - 5, 1.0, &[("trace_id", "a")])
@@ -495,26 +495,29 @@ fn unusual_valid_series(now: i64) -> Vec<Series> {
         [f64::NAN, f64::from_bits(0x7ff8_0000_0000_1234), f64::INFINITY, f64::NEG_INFINITY, -0.0, 5e-324];
     let mut all_series: Vec<Series> = values
         .iter()
-        .map(|v| series_with_case_label(&format!("odd {:x}", v.to_bits()), "odd").with_float(now, *v))
+        .map(|v| series_with_test_case_label(&format!("odd {:x}", v.to_bits()), "odd").with_float(now, *v))
         .collect();
     all_series.push(
-        series_with_case_label("<script>alert(\"\\n\")</script>\0\n\u{1F600}", "odd").with_float(now, 1.0),
+        series_with_test_case_label("<script>alert(\"\\n\")</script>\0\n\u{1F600}", "odd")
+            .with_float(now, 1.0),
     );
     all_series.push(
-        series_with_case_label("late", "late")
+        series_with_test_case_label("late", "late")
             .with_float(now, 1.0)
             .with_float(now - 60_000, 2.0)
             .with_float(now - 30_000, 3.0),
     );
     all_series.push(
-        series_with_case_label("fine", "fine").with_histogram(now, modified_histogram(|h| h.schema = 10)),
+        series_with_test_case_label("fine", "fine")
+            .with_histogram(now, modified_exponential_histogram(|h| h.schema = 10)),
     );
     all_series
 }
 
 fn send_valid_request(client: &mut Client, number: usize, now: i64) -> Result<WriteResponse> {
-    let body =
-        encode_v2(&[series_with_case_label("good", "good").with_float(now + number as i64, number as f64)]);
+    let body = encode_v2(&[
+        series_with_test_case_label("good", "good").with_float(now + number as i64, number as f64)
+    ]);
     send_write_request(client, Version::V2, None, &body)
 }
 
@@ -588,7 +591,7 @@ fn start_native_histogram_target() -> Result<String> {
     let address = listener.local_addr()?.to_string();
     std::thread::spawn(move || {
         for (number, stream) in (1u64..).zip(listener.incoming().flatten()) {
-            if serve_scrape(stream, number).is_err() {
+            if serve_native_histogram_scrape(stream, number).is_err() {
                 return;
             }
         }
@@ -596,7 +599,7 @@ fn start_native_histogram_target() -> Result<String> {
     Ok(address)
 }
 
-fn serve_scrape(mut stream: TcpStream, number: u64) -> std::io::Result<()> {
+fn serve_native_histogram_scrape(mut stream: TcpStream, number: u64) -> std::io::Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     let mut line = String::new();
     while reader.read_line(&mut line)? > 2 {
@@ -641,7 +644,7 @@ fn serve_scrape(mut stream: TcpStream, number: u64) -> std::io::Result<()> {
 #[test]
 fn native_histograms_sent_by_prometheus_are_stored() -> Result<()> {
     let prometheus = debian_prometheus();
-    if !can_run_tier("peers", prometheus.as_ref().err().cloned()) {
+    if !has_test_prerequisites("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
     let Ok(prometheus) = prometheus else { return Ok(()) };
@@ -687,7 +690,7 @@ fn unsupported_content_types_and_encodings_are_rejected() -> Result<()> {
     let (_dir, mut node) = start_node()?;
     let now = node_time_ms(&node)?;
     let mut client = node.client();
-    let body = encode_v2(&[series_with_case_label("headers", "x").with_float(now, 1.0)]);
+    let body = encode_v2(&[series_with_test_case_label("headers", "x").with_float(now, 1.0)]);
     let compressed = snap::raw::Encoder::new().compress_vec(&body)?;
     let v2 = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
 

@@ -22,7 +22,7 @@ struct NodeSite {
 
 /// Creates a data directory path and a peer address for each node name. Every node joins the peer
 /// addresses of all nodes.
-fn create_node_sites(dir: &Path, names: &[&'static str]) -> Result<Vec<NodeSite>> {
+fn allocate_node_dirs_and_addresses(dir: &Path, names: &[&'static str]) -> Result<Vec<NodeSite>> {
     let addresses = names.iter().map(|_| free_loopback_address()).collect::<Result<Vec<_>>>()?;
     let join = addresses.join(",");
     let site = |(name, peer_address): (&&'static str, &String)| NodeSite {
@@ -67,8 +67,8 @@ fn start_cluster(sites: &[NodeSite], extra_flags: &[&str]) -> Result<Vec<Node>> 
     Ok(nodes)
 }
 
-/// Writes until `count` more rounds of samples are acknowledged, retrying failed rounds.
-fn write_sample_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
+/// Writes until `count` more write requests are acknowledged, retrying those that fail.
+fn write_until_requests_acknowledged(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
     let target = writer.acked_write_count() + count;
     for _ in 0..1000 {
         if writer.unknown_outcome_write_count() > 0 {
@@ -76,8 +76,8 @@ fn write_sample_rounds(writer: &mut Writer, address: &str, count: usize) -> Resu
         } else if writer.acked_write_count() >= target {
             return Ok(());
         } else {
-            // Ignore the error: the writer records the outcome of a rejected round as unknown, and
-            // the next iteration retries it.
+            // Ignore the error: the writer records the outcome of a rejected request as unknown,
+            // and the next iteration retries it.
             let _ = writer.send_next_write(address);
         }
     }
@@ -98,10 +98,10 @@ fn wait_for_blocking_reason(node: &mut Node, text: &str) -> Result<()> {
 #[test]
 fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_node_sites(dir.path(), &["a", "b", "c"])?;
+    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
     let mut nodes = start_cluster(&sites, &[])?;
     let mut writer = Writer::new(1, 60);
-    write_sample_rounds(&mut writer, &nodes[0].address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
     let backup = dir.path().join("backup");
     nodes.remove(1).stop()?;
@@ -112,7 +112,7 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
     // Nodes `a` and `b` acknowledge writes while `c` is down. Then `b` reverts to its backup, `a`
     // stops, and `c` restarts.
     nodes.remove(1).kill()?;
-    write_sample_rounds(&mut writer, &b.address, 30)?;
+    write_until_requests_acknowledged(&mut writer, &b.address, 30)?;
     b.kill()?;
     nodes.remove(0).kill()?;
     std::fs::remove_dir_all(&sites[1].data)?;
@@ -134,12 +134,12 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
     for node in [&a, &b, &c] {
         writer.check_stored_samples(node)?;
     }
-    write_sample_rounds(&mut writer, &b.address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &b.address, 5)?;
 
     // Node `b` is a full member again: while node `a` is down, the replicas of `b` count towards
     // the quorum.
     a.kill()?;
-    write_sample_rounds(&mut writer, &b.address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &b.address, 5)?;
     writer.check_stored_samples(&c)?;
     Ok(())
 }
@@ -147,17 +147,17 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
 #[test]
 fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_node_sites(dir.path(), &["a", "b", "c"])?;
+    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
     let mut nodes = start_cluster(&sites, &[])?;
     let mut writer = Writer::new(1, 60);
-    write_sample_rounds(&mut writer, &nodes[0].address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
     let error = run_cluster_command(&nodes[0], &["replace", "b"]).expect_err("b is running");
     ensure!(error.to_string().contains("still responds at"), "{error}");
     nodes.remove(1).kill()?;
     let old_data = dir.path().join("before");
     std::fs::rename(&sites[1].data, &old_data)?;
-    write_sample_rounds(&mut writer, &nodes[0].address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
     // A node that starts with an empty data directory counts as a different node with the same
     // name, until an operator declares the original node lost.
@@ -188,7 +188,7 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     old_node.kill()?;
 
     nodes.remove(0).kill()?;
-    write_sample_rounds(&mut writer, &b.address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &b.address, 5)?;
     writer.check_stored_samples(&b)?;
 
     // One surviving node can be recovered as a single-node cluster.
@@ -216,7 +216,7 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     let mut b = sites[1].spawn_node(&[])?;
     b.wait_until_ready()?;
     writer.check_stored_samples(&b)?;
-    write_sample_rounds(&mut writer, &b.address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &b.address, 5)?;
     writer.check_stored_samples(&b)?;
     Ok(())
 }
@@ -224,14 +224,14 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
 #[test]
 fn a_removed_node_rejects_requests_and_reports_its_removal() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_node_sites(dir.path(), &["a", "b", "c", "d"])?;
+    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c", "d"])?;
     let nodes = start_cluster(&sites[..3], &[])?;
     let mut writer = Writer::new(1, 60);
-    write_sample_rounds(&mut writer, &nodes[0].address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
     let mut d = sites[3].spawn_node(&[])?;
     d.wait_until_ready()?;
-    write_sample_rounds(&mut writer, &d.address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &d.address, 5)?;
     writer.check_stored_samples(&d)?;
 
     run_cluster_command(&nodes[0], &["remove", "d"])?;
@@ -246,7 +246,7 @@ fn a_removed_node_rejects_requests_and_reports_its_removal() -> Result<()> {
     let status_output = run_cluster_command(&d, &["status"])?;
     ensure!(status_output.contains("was permanently removed"), "{status_output}");
 
-    write_sample_rounds(&mut writer, &nodes[0].address, 1)?;
+    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 1)?;
     writer.check_stored_samples(&nodes[1])?;
     Ok(())
 }

@@ -60,7 +60,7 @@ fn start_ready_node(data: &Path, flags: &[&str], options: &LaunchOptions) -> Res
 
 #[test]
 fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
-    if !tests::can_run_tier("tools", clock::missing_prerequisite()) {
+    if !tests::has_test_prerequisites("tools", clock::missing_prerequisite()) {
         return Ok(());
     }
 

@@ -19,7 +19,7 @@ const GROUPS: usize = 30;
 
 /// Returns a rule file with `GROUPS` groups. `for` is long enough that a node can be killed before
 /// the alerts fire.
-fn rule_file() -> String {
+fn build_rule_file_yaml() -> String {
     let groups = (0..GROUPS).map(|n| {
         format!(
             "- name: g{n}
@@ -33,7 +33,7 @@ fn rule_file() -> String {
 }
 
 fn write_config(dir: &Path, alertmanager: &str, dropped_alertmanager: &str) -> Result<String> {
-    std::fs::write(dir.join("rules.yml"), rule_file())?;
+    std::fs::write(dir.join("rules.yml"), build_rule_file_yaml())?;
     let config = format!(
         "global: {{evaluation_interval: 1s, external_labels: {{region: eu}}}}
 rule_files: [rules.yml]
@@ -50,7 +50,7 @@ alerting:
 }
 
 /// Returns the names of the rule groups that `node` evaluates.
-fn evaluated_rule_groups(node: &Node) -> Result<Vec<String>> {
+fn rule_groups_evaluated_by_node(node: &Node) -> Result<Vec<String>> {
     let (_, metrics) = node.http_get("/metrics")?;
     let lines =
         metrics.lines().filter_map(|line| line.strip_prefix("prometheus_rule_group_rules{rule_group=\""));
@@ -94,8 +94,10 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     let clock = SystemClock::new();
     let mut last_change = (Duration::ZERO, Vec::new());
     let groups_by_node = first[0].poll_until_some(TIMEOUT, "the assignment of groups is stable", |node| {
-        let shares: Vec<Vec<String>> =
-            std::iter::once(node).chain(&*others).map(evaluated_rule_groups).collect::<Result<_>>()?;
+        let shares: Vec<Vec<String>> = std::iter::once(node)
+            .chain(&*others)
+            .map(rule_groups_evaluated_by_node)
+            .collect::<Result<_>>()?;
         if shares != last_change.1 {
             last_change = (clock.monotonic_time(), shares.clone());
         }

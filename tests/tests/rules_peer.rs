@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::node::Node;
 use tests::oracle::{SeriesToSend, encode_write_request};
 use tests::peer::start_prometheus;
@@ -162,7 +162,7 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
     let binary = match tests::peer::debian_prometheus() {
         Ok(binary) => binary,
         Err(reason) => {
-            can_run_tier("peers", Some(reason));
+            has_test_prerequisites("peers", Some(reason));
             return Ok(());
         }
     };

@@ -87,7 +87,7 @@ fn wait_for_balanced_targets(
 
 /// Returns the stored samples of each target, as the timestamp in milliseconds and the number of
 /// the scrape.
-fn stored_samples(node: &Node) -> Result<BTreeMap<String, Vec<(i64, usize)>>> {
+fn stored_samples_by_target(node: &Node) -> Result<BTreeMap<String, Vec<(i64, usize)>>> {
     let result = node.instant_query(&format!("{METRIC}[20m]"), None)?;
     let mut by_target = BTreeMap::new();
     for series in result.as_array().context("series")? {
@@ -178,7 +178,7 @@ fn wait_until_all_targets_scraped(
 /// delay.
 fn wait_for_stored_targets(node: &mut Node, target_count: usize) -> Result<()> {
     node.poll_until_some(TIMEOUT, "the scraped samples are stored", |node| {
-        Ok((stored_samples(node)?.len() >= target_count).then_some(()))
+        Ok((stored_samples_by_target(node)?.len() >= target_count).then_some(()))
     })
 }
 
@@ -267,7 +267,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     let end = clock.now_ms();
 
     wait_for_stored_targets(&mut nodes[0], total_targets)?;
-    let stored = stored_samples(&nodes[0])?;
+    let stored = stored_samples_by_target(&nodes[0])?;
     let violations = find_scrape_violations(&stubs, &stored);
     ensure!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
     ensure!(stored.len() == total_targets, "{} targets are stored", stored.len());
@@ -292,8 +292,8 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     let expected_count = STATIC_TARGETS.to_string();
     ensure!(counts.iter().all(|pair| pair[1] == expected_count.as_str()), "{counts:?}");
 
-    // Check that the injected faults had an effect: the resumed node was fenced, and the killed
-    // node had targets.
+    // Check that the injected faults had an effect: stale scrapes of the resumed node were rejected
+    // (fenced), and the killed node had targets.
     ensure!(
         scrapes_after_resume > 0 && fenced > 0.0,
         "the resumed node scraped {scrapes_after_resume} times, and {fenced} were fenced"
@@ -349,7 +349,7 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     first.poll_until_some(TIMEOUT, "a query on a scraper sees all targets", |node| {
         Ok((node.query_value(&format!("count({METRIC})"), None)? == Some(total_targets as f64)).then_some(()))
     })?;
-    let violations = find_scrape_violations(&stubs, &stored_samples(&first)?);
+    let violations = find_scrape_violations(&stubs, &stored_samples_by_target(&first)?);
     ensure!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
     Ok(())
 }
@@ -438,7 +438,7 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
     );
 
     wait_for_stored_targets(&mut nodes[0], 2 * PODS)?;
-    let stored = stored_samples(&nodes[0])?;
+    let stored = stored_samples_by_target(&nodes[0])?;
     let violations = find_scrape_violations(&stubs, &stored);
     ensure!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
     ensure!(stored.len() == 2 * PODS, "{} targets are stored", stored.len());

@@ -53,7 +53,7 @@ fn write_request_counters(
     Ok(sums)
 }
 
-fn start_region(dir: &Path, region: &str) -> Result<Node> {
+fn start_single_node_region(dir: &Path, region: &str) -> Result<Node> {
     std::fs::write(dir.join("prometheus.yml"), "")?;
     Node::start(&dir.join(region), &["--config.file=prometheus.yml", &format!("--region={region}")])
 }
@@ -77,9 +77,9 @@ fn wait_for_error_budget(node: &mut Node, matchers: &str, [good, errors]: [f64; 
 }
 
 #[test]
-fn the_backfilled_budget_matches_the_events_of_busy_days_and_idle_nights() -> Result<()> {
+fn backfilled_error_budget_matches_event_counts_under_uneven_traffic() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start_region(dir.path(), "eu")?;
+    let mut node = start_single_node_region(dir.path(), "eu")?;
     // Each day has an idle night, a quiet evening with a high error ratio, and busy hours whose
     // errors are concentrated in single scrapes.
     let sums = write_request_counters(&node, "uneven", 72, |ago| match ago / SCRAPES_PER_HOUR % 24 {
@@ -116,7 +116,7 @@ fn the_backfilled_budget_matches_the_events_of_busy_days_and_idle_nights() -> Re
 #[test]
 fn the_default_period_applies_to_slos_without_their_own() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start_region(dir.path(), "eu")?;
+    let mut node = start_single_node_region(dir.path(), "eu")?;
     let mut slos = slo_spec(&["default", "own"]);
     slos["slos"][1]["period"] = "7d".into();
     reload_with_slos(&node, dir.path(), "slo_files: [slos.yml], slo_period: 28d", &slos)?;
@@ -138,7 +138,7 @@ fn the_default_period_applies_to_slos_without_their_own() -> Result<()> {
 #[test]
 fn correcting_an_slo_query_recomputes_its_history_and_slo_series_outlive_retention() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start_region(dir.path(), "eu")?;
+    let mut node = start_single_node_region(dir.path(), "eu")?;
     let [good, errors] =
         write_request_counters(
             &node,
@@ -226,9 +226,9 @@ fn the_documented_slo_example_notifies_with_the_burn_rate_and_a_link() -> Result
 }
 
 #[test]
-fn a_fast_burn_pages_a_slow_one_opens_a_ticket_and_a_blip_does_neither() -> Result<()> {
+fn fast_error_budget_burn_pages_slow_burn_tickets_and_short_spike_does_neither() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start_region(dir.path(), "eu")?;
+    let mut node = start_single_node_region(dir.path(), "eu")?;
     for (job, errors, scrapes) in
         [("fast", 20.0, SCRAPES_PER_HOUR), ("slow", 4.0, 24 * SCRAPES_PER_HOUR), ("blip", 100.0, 6)]
     {
@@ -265,8 +265,8 @@ fn a_fast_burn_pages_a_slow_one_opens_a_ticket_and_a_blip_does_neither() -> Resu
 #[test]
 fn a_global_slo_counts_all_regions_and_a_local_slo_only_its_own() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut eu = start_region(dir.path(), "eu")?;
-    let us = start_region(dir.path(), "us")?;
+    let mut eu = start_single_node_region(dir.path(), "eu")?;
+    let us = start_single_node_region(dir.path(), "us")?;
     let earlier = |events| move |ago| if ago > SCRAPES_PER_HOUR { events } else { [0.0; 2] };
     let eu_totals = write_request_counters(&eu, "a", 3, earlier([9_000.0, 1.0]))?;
     let us_totals = write_request_counters(&us, "a", 3, earlier([1_000.0, 4.0]))?;

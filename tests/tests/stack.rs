@@ -8,8 +8,8 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use benches::http::percent_encode;
 use serde_json::Value;
-use tests::can_run_tier;
 use tests::cluster::CLUSTER_TIMEOUT;
+use tests::has_test_prerequisites;
 use tests::node::{LaunchOptions, Node, binary_path};
 use tests::packets::{self, PacketNetwork};
 use tests::peer::script_path;
@@ -202,7 +202,7 @@ fn every_panel_query_returns_data() -> Result<()> {
 fn read_yaml(path: &Path) -> Result<Option<Value>> {
     let requirements = repository_path("deploy/helm/check/requirements.txt");
     let python = run_command(Command::new(script_path("python.sh")).arg(requirements).arg("helm"));
-    if !can_run_tier("peers", python.as_ref().err().map(|error| format!("{error:#}"))) {
+    if !has_test_prerequisites("peers", python.as_ref().err().map(|error| format!("{error:#}"))) {
         return Ok(None);
     }
     let program = "import json, sys, yaml; json.dump(yaml.safe_load(open(sys.argv[1])), sys.stdout)";
@@ -250,7 +250,7 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     let home = home.and_then(|home| home.strip_prefix(path)).context("a home dashboard")?;
     ensure!(dir.join(from).join(home.trim_start_matches('/')).is_file(), "there is no {home}");
 
-    if !can_run_tier("root", packets::missing_prerequisite()) {
+    if !has_test_prerequisites("root", packets::missing_prerequisite()) {
         return Ok(());
     }
 

@@ -93,7 +93,7 @@ impl StatefulSet {
         })
     }
 
-    fn wait_for_status_note(&mut self, ordinal: usize, note: &str) -> Result<()> {
+    fn wait_for_note_in_cluster_status(&mut self, ordinal: usize, note: &str) -> Result<()> {
         self.wait_for_status(ordinal, note, |status| status["notes"].to_string().contains(note))
     }
 
@@ -133,7 +133,7 @@ fn deleted_pods_keep_the_quorum_and_a_lost_volume_is_replaced() -> Result<()> {
 
     set.delete_pods(&[1, 2], DAY)?;
     set.wait_for_exit(1)?;
-    set.wait_for_status_note(2, "would lose its quorum; waiting for db-1")?;
+    set.wait_for_note_in_cluster_status(2, "would lose its quorum; waiting for db-1")?;
     set.write_sample_round(&mut writer)?;
     ensure!(set.pod_node(2).http_get("/metrics")?.1.contains("\nisobar_cluster_shutdown_delayed 1"));
 
@@ -186,8 +186,8 @@ fn a_scale_down_drains_and_removes_nodes_unless_too_few_would_remain() -> Result
     set.wait_for_exit(4)?;
     set.set_replicas(2);
     set.delete_pods(&[3], DAY)?;
-    set.wait_for_status_note(3, "delays its shutdown: the replication factor is 3")?;
-    set.wait_for_status_note(0, "the scale-down is blocked")?;
+    set.wait_for_note_in_cluster_status(3, "delays its shutdown: the replication factor is 3")?;
+    set.wait_for_note_in_cluster_status(0, "the scale-down is blocked")?;
 
     set.set_replicas(3);
     set.wait_for_exit(3)?;

@@ -44,14 +44,14 @@ fn result_files_of_all_versions() -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn archive_path(results: &Path, kind: &str) -> Result<PathBuf> {
+fn data_dir_archive_path(results: &Path, kind: &str) -> Result<PathBuf> {
     let version = results.file_stem().context("a file")?.to_string_lossy();
     Ok(results.with_file_name(format!("{version}-{kind}.tar.zst")))
 }
 
 /// Unpacks a version's archive of the given `kind` into the directory `destination`.
 fn unpack_archive(results: &Path, kind: &str, destination: &Path) -> Result<()> {
-    let archive = archive_path(results, kind)?;
+    let archive = data_dir_archive_path(results, kind)?;
     let output =
         Command::new("tar").arg("--zstd").arg("-xf").arg(&archive).arg("-C").arg(destination).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -60,7 +60,7 @@ fn unpack_archive(results: &Path, kind: &str, destination: &Path) -> Result<()> 
 }
 
 /// Returns the series of a query result in sorted order, with times converted to floats.
-fn normalized_series(result: &Value) -> Vec<String> {
+fn normalize_query_result_series(result: &Value) -> Vec<String> {
     fn convert_numbers_to_floats(value: &mut Value) {
         match value {
             Value::Number(number) => {
@@ -83,14 +83,14 @@ fn normalized_series(result: &Value) -> Vec<String> {
 
 /// Runs the queries recorded in the file `results` on `node`, and compares with the recorded
 /// results.
-fn check_recorded_queries(node: &Node, results: &Path) -> Result<()> {
+fn check_queries_match_recorded_results(node: &Node, results: &Path) -> Result<()> {
     let recorded: Vec<Value> = serde_json::from_slice(&std::fs::read(results)?)?;
     ensure!(!recorded.is_empty(), "{} has no queries", results.display());
     for entry in recorded {
         let query = entry["query"].as_str().context("a query")?;
         let time = entry["time"].as_f64().context("a time")?;
-        let old = normalized_series(&entry["result"]);
-        let new = normalized_series(&node.instant_query(query, Some(time))?);
+        let old = normalize_query_result_series(&entry["result"]);
+        let new = normalize_query_result_series(&node.instant_query(query, Some(time))?);
         ensure!(!old.is_empty(), "{query} has no recorded series");
         let missing: Vec<&String> = old.iter().filter(|series| !new.contains(series)).collect();
         let unexpected: Vec<&String> = new.iter().filter(|series| !old.contains(series)).collect();
@@ -106,12 +106,12 @@ fn the_data_directory_of_a_killed_node_opens_without_loss() -> Result<()> {
         unpack_archive(&results, "one", dir.path())?;
         let data = dir.path().join("data");
         let node = Node::start(&data, FLAGS)?;
-        check_recorded_queries(&node, &results).context("after replaying the WAL")?;
+        check_queries_match_recorded_results(&node, &results).context("after replaying the WAL")?;
 
         let (status, log) = node.stop()?;
         ensure!(status.success(), "{}", log.join("\n"));
         let node = Node::start(&data, FLAGS)?;
-        check_recorded_queries(&node, &results).context("after a flush and another start")?;
+        check_queries_match_recorded_results(&node, &results).context("after a flush and another start")?;
     }
     Ok(())
 }
@@ -141,7 +141,7 @@ fn past_days_are_converted_to_day_files_in_the_background() -> Result<()> {
                 && !metrics.contains("isobar_storage_day_file_bytes 0"))
             .then_some(()))
         })?;
-        check_recorded_queries(node, results)?;
+        check_queries_match_recorded_results(node, results)?;
     }
     Ok(())
 }
@@ -150,7 +150,7 @@ fn past_days_are_converted_to_day_files_in_the_background() -> Result<()> {
 fn backups_of_earlier_versions_restore() -> Result<()> {
     let mut restored = 0;
     for results in result_files_of_all_versions()? {
-        if !archive_path(&results, "backup")?.try_exists()? {
+        if !data_dir_archive_path(&results, "backup")?.try_exists()? {
             continue;
         }
         let directory = tempfile::tempdir()?;
@@ -164,7 +164,7 @@ fn backups_of_earlier_versions_restore() -> Result<()> {
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
         let node = Node::start(&data, FLAGS)?;
-        check_recorded_queries(&node, &results)?;
+        check_queries_match_recorded_results(&node, &results)?;
         ensure!(
             node.query_value("count(last_over_time(late{n='now'}[100y]))", Some(4e9))?.is_some(),
             "the unsealed day is missing"
@@ -206,7 +206,7 @@ fn the_data_directories_of_a_cluster_open_without_loss() -> Result<()> {
         }
         nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
         for (index, node) in nodes.iter().enumerate() {
-            check_recorded_queries(node, &results).with_context(|| format!("node n{index}"))?;
+            check_queries_match_recorded_results(node, &results).with_context(|| format!("node n{index}"))?;
         }
     }
     Ok(())

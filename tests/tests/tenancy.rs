@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use api::{Endpoint, ParameterLocation, ResponseMedia, all_endpoints};
+use api::{Endpoint, ParameterLocation, ResponseMedia, all_http_endpoints};
 use benches::http::percent_encode;
 use model::seam::{Clock as _, SystemClock};
 use tests::node::Node;
@@ -28,7 +28,7 @@ fn request_as_tenant(
 
 /// Builds a write request with canary data: a metric, a label, a value, an exemplar and a help
 /// text, each containing `mark`.
-fn canary_write_body(mark: &str, now: i64, value: f64) -> Vec<u8> {
+fn build_write_body_with_marker(mark: &str, now: i64, value: f64) -> Vec<u8> {
     let metric = format!("{mark}_metric");
     let pairs = [
         ("__name__", metric.as_str()),
@@ -49,7 +49,7 @@ fn canary_write_body(mark: &str, now: i64, value: f64) -> Vec<u8> {
 }
 
 /// Returns a request path for `endpoint` with parameters that select all data.
-fn broadest_request_path(endpoint: &Endpoint, now: i64) -> String {
+fn request_path_selecting_all_data(endpoint: &Endpoint, now: i64) -> String {
     let mut path = endpoint.path.replace("{*", "{");
     let mut query = Vec::new();
     for parameter in endpoint.parameters {
@@ -113,15 +113,15 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
             Some(tenant),
             "POST",
             "/api/v1/write",
-            &canary_write_body(mark, now, value),
+            &build_write_body_with_marker(mark, now, value),
         )?;
         ensure!(status == 204, "{tenant}: {status} {text}");
     }
 
-    // Count the responses that show `red` its own canary, to prove that the check can detect a
-    // leak.
+    // Count the responses that show the tenant `red` its own marker string, to prove that the check
+    // can detect a leak.
     let mut canary_responses = 0;
-    for endpoint in all_endpoints() {
+    for endpoint in all_http_endpoints() {
         if endpoint.media == ResponseMedia::Events
             || endpoint.path.contains("admin")
             || endpoint.path.starts_with("/-/")
@@ -133,7 +133,7 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
                 continue;
             }
 
-            let path = broadest_request_path(&endpoint, now);
+            let path = request_path_selecting_all_data(&endpoint, now);
             for tenant in [Some("red"), Some("blue"), None, Some("nobody")] {
                 let (status, text) = if endpoint.path == "/api/v1/read" {
                     let body = encode_read_request(now - 60_000, now, "__name__", ".+", false);
@@ -157,8 +157,8 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
         }
     }
 
-    // The canary of the tenant `red` must appear in its responses from query, query_range, series,
-    // labels, values, metadata, search, read, federate and tsdb.
+    // The marker string in the data of the tenant `red` must appear in its responses from query,
+    // query_range, series, labels, values, metadata, search, read, federate and tsdb.
     ensure!(canary_responses >= 15, "only {canary_responses} responses to red show red's data");
 
     // Series with the same name and labels in two tenants are separate series.
@@ -231,14 +231,14 @@ fn a_user_bound_to_a_tenant_cannot_read_or_change_other_tenants() -> Result<()> 
         [(ROOT, "red", CANARY, 204), (ALICE, "blue", "own_blue", 204), (ALICE, "red", "never", 403)]
     {
         let (status, text) =
-            request(user, tenant, "POST", "/api/v1/write", &canary_write_body(mark, now, 1.0))?;
+            request(user, tenant, "POST", "/api/v1/write", &build_write_body_with_marker(mark, now, 1.0))?;
         ensure!(status == expected, "{tenant}: {status} {text}");
     }
 
     let mut own_data_responses = 0;
-    for endpoint in all_endpoints().iter().filter(|endpoint| endpoint.media != ResponseMedia::Events) {
+    for endpoint in all_http_endpoints().iter().filter(|endpoint| endpoint.media != ResponseMedia::Events) {
         for method in endpoint.methods {
-            let path = broadest_request_path(endpoint, now);
+            let path = request_path_selecting_all_data(endpoint, now);
             let body = match endpoint.path.as_str() {
                 "/api/v1/read" => encode_read_request(now - 60_000, now, "__name__", ".+", false),
                 _ => Vec::new(),
@@ -267,8 +267,13 @@ fn the_tenant_header_is_ignored_without_tenancy() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = Node::start(&dir.path().join("data"), &[])?;
     let now = SystemClock::new().now_ms();
-    let (status, _) =
-        request_as_tenant(&node, Some("red"), "POST", "/api/v1/write", &canary_write_body(CANARY, now, 1.0))?;
+    let (status, _) = request_as_tenant(
+        &node,
+        Some("red"),
+        "POST",
+        "/api/v1/write",
+        &build_write_body_with_marker(CANARY, now, 1.0),
+    )?;
     assert_eq!(status, 204);
     for tenant in [None, Some("blue"), Some("..")] {
         let text = query_as_tenant(&node, tenant, "same")?;

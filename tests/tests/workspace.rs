@@ -97,7 +97,7 @@ fn rocksdb_openraft_axum_and_tonic_are_each_used_by_only_one_crate() {
 }
 
 /// Returns whether Rust `source` begins a path with the crate `name`.
-fn names_crate(source: &str, name: &str) -> bool {
+fn source_code_references_crate(source: &str, name: &str) -> bool {
     source.match_indices(name).any(|(start, _)| {
         let before = &source[..start];
         let after = &source[start + name.len()..];
@@ -129,7 +129,7 @@ fn every_dependency_is_used() {
                 "md-5" => "md5".to_owned(),
                 _ => name.replace('-', "_"),
             };
-            if !names_crate(&source, &library) {
+            if !source_code_references_crate(&source, &library) {
                 unused.push(format!("{}: {name}", manifest.display()));
             }
         }

@@ -126,7 +126,7 @@ impl ZonedCluster {
 
     /// Waits until the `isobar cluster` command with `args` fails with an error that contains
     /// `text`.
-    fn expect_command_rejection(&mut self, args: &[&str], text: &str) -> Result<()> {
+    fn expect_cluster_command_rejection(&mut self, args: &[&str], text: &str) -> Result<()> {
         let accepted = self.any_node().poll_until_some(CLUSTER_TIMEOUT, text, |node| {
             match run_cluster_command(node, args) {
                 Err(error) if !error.to_string().contains(text) => Err(error),
@@ -143,8 +143,11 @@ fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<
     let mut zones = ZonedCluster::start(6)?;
     let [first, second, survivor] = zones.nodes_of_first_shard()?[..] else { panic!("three replicas") };
     let lost = format!("--lost=n{first},n{second}");
-    zones.expect_command_rejection(&["recover", &lost, "--accept-data-loss"], "still responds")?;
-    zones.expect_command_rejection(&["recover", "--lost=typo", "--accept-data-loss"], "there is no node")?;
+    zones.expect_cluster_command_rejection(&["recover", &lost, "--accept-data-loss"], "still responds")?;
+    zones.expect_cluster_command_rejection(
+        &["recover", "--lost=typo", "--accept-data-loss"],
+        "there is no node",
+    )?;
 
     zones.kill_node(first)?;
     zones.kill_node(second)?;
@@ -153,9 +156,9 @@ fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<
     // Restart the node with the only surviving replica. It cannot become ready until
     // `isobar cluster recover` has run.
     zones.kill_node(survivor)?;
-    zones.expect_command_rejection(&["recover", &lost, "--accept-data-loss"], "not in --lost")?;
+    zones.expect_cluster_command_rejection(&["recover", &lost, "--accept-data-loss"], "not in --lost")?;
     zones.start_node(survivor)?;
-    zones.expect_command_rejection(
+    zones.expect_cluster_command_rejection(
         &["recover", &lost],
         &format!("shard 1 would continue from node n{survivor}"),
     )?;
@@ -174,7 +177,10 @@ fn a_shard_without_surviving_replicas_is_recovered_empty_only_on_request() -> Re
     let nodes = zones.nodes_of_first_shard()?;
     nodes.iter().try_for_each(|node| zones.kill_node(*node))?;
     let lost = format!("--lost=n{},n{},n{}", nodes[0], nodes[1], nodes[2]);
-    zones.expect_command_rejection(&["recover", &lost, "--accept-data-loss"], "no surviving replica")?;
+    zones.expect_cluster_command_rejection(
+        &["recover", &lost, "--accept-data-loss"],
+        "no surviving replica",
+    )?;
 
     let report = run_cluster_command(
         zones.any_node(),

@@ -14,7 +14,7 @@ use benches::generate::{Generator, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
-use benches::send::send_steps;
+use benches::send::send_write_requests;
 use serde_json::{Value, json};
 
 const ADDRESS: &str = "127.0.0.1:19491";
@@ -43,9 +43,9 @@ fn get_api_json(path: &str) -> Result<Value> {
 fn write_in_real_time(shape: &WorkloadShape) -> Result<()> {
     let mut generator = Generator::new(shape);
     let mut next_step_ms = shape.start_ms;
-    while let Some(requests) = generator.next_step() {
+    while let Some(requests) = generator.next_scrape_requests() {
         std::thread::sleep(Duration::from_millis((next_step_ms - now_ms()?).max(0) as u64));
-        send_steps(ADDRESS, "/api/v1/write", &[requests], 4)?;
+        send_write_requests(ADDRESS, "/api/v1/write", &[requests], 4)?;
         next_step_ms += shape.interval_ms;
     }
     Ok(())
@@ -76,7 +76,7 @@ impl Bench {
         Server::start(&self.binary, &args, ADDRESS, "/-/ready", &self.dir.join("log"))
     }
 
-    fn record_result(&mut self, name: &str, value: f64) {
+    fn print_and_store_measurement(&mut self, name: &str, value: f64) {
         println!("| {name} | {value:.2} |");
         self.results[name] = json!(value);
     }
@@ -94,7 +94,7 @@ impl Bench {
             server.wait_until_idle(2.0)?;
             let before = server.cpu_seconds()?;
             get_api_json(view)?;
-            self.record_result(&format!("{view}, CPU s"), server.cpu_seconds()? - before);
+            self.print_and_store_measurement(&format!("{view}, CPU s"), server.cpu_seconds()? - before);
         }
         Ok(())
     }
@@ -113,7 +113,7 @@ impl Bench {
         std::thread::sleep(Duration::from_secs(10));
         let before = server.cpu_seconds()?;
         std::thread::sleep(Duration::from_secs(20));
-        self.record_result("one evaluation, CPU s", (server.cpu_seconds()? - before) / 10.0);
+        self.print_and_store_measurement("one evaluation, CPU s", (server.cpu_seconds()? - before) / 10.0);
         Ok(())
     }
 
@@ -140,11 +140,11 @@ impl Bench {
             }
 
             latencies.sort();
-            self.record_result(&format!("{name}: query, ms"), latencies[3].as_secs_f64() * 1e3);
+            self.print_and_store_measurement(&format!("{name}: query, ms"), latencies[3].as_secs_f64() * 1e3);
 
             let totals = get_api_json(&format!("status/cardinality?selector={}", percent_encode(metric)))?;
             for field in ["series", "bytes"] {
-                self.record_result(
+                self.print_and_store_measurement(
                     &format!("{name}: {field}"),
                     totals["data"][field].as_f64().context(field)?,
                 );

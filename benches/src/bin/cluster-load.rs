@@ -69,14 +69,14 @@ fn main() -> Result<()> {
                 scope.spawn(move || {
                     let mut nodes = NodeClients::new(addresses, number + 1);
                     while !stats.is_done.load(Ordering::Relaxed) {
-                        check_sample_count(&mut nodes, stats);
+                        verify_acked_samples_are_queryable(&mut nodes, stats);
                         std::thread::sleep(Duration::from_millis(100));
                     }
                 })
             })
             .collect();
 
-        let write_result = run_writer(&addresses, seconds, &stats);
+        let write_result = generate_remote_write_load(&addresses, seconds, &stats);
         stats.is_done.store(true, Ordering::Relaxed);
         for reader in readers {
             reader.join().map_err(|_| anyhow::anyhow!("a reader panicked"))?;
@@ -107,7 +107,7 @@ fn main() -> Result<()> {
 /// Writes one scrape of generated samples every half second, retrying each request until it is
 /// acknowledged.
 #[allow(clippy::disallowed_methods, reason = "a benchmark reads the clock and sleeps")]
-fn run_writer(addresses: &[String], seconds: u64, stats: &LoadStats) -> Result<()> {
+fn generate_remote_write_load(addresses: &[String], seconds: u64, stats: &LoadStats) -> Result<()> {
     let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as i64;
     let steps = usize::try_from(seconds)? * 1000 / STEP.as_millis() as usize;
     let interval_ms = STEP.as_millis() as i64;
@@ -129,7 +129,7 @@ fn run_writer(addresses: &[String], seconds: u64, stats: &LoadStats) -> Result<(
     let mut nodes = NodeClients::new(addresses, 0);
     let started = Instant::now();
     for number in 0u32.. {
-        let Some(requests) = generator.next_step() else { break };
+        let Some(requests) = generator.next_scrape_requests() else { break };
         for request in requests {
             let first_attempt = Instant::now();
             loop {
@@ -166,7 +166,7 @@ fn run_writer(addresses: &[String], seconds: u64, stats: &LoadStats) -> Result<(
 /// Queries the sample count and checks that it covers all samples acknowledged before the query was
 /// sent.
 #[allow(clippy::print_stderr, reason = "a benchmark prints")]
-fn check_sample_count(nodes: &mut NodeClients, stats: &LoadStats) {
+fn verify_acked_samples_are_queryable(nodes: &mut NodeClients, stats: &LoadStats) {
     let acked = stats.acked.load(Ordering::SeqCst);
     let reason = match query_sample_count(nodes, stats) {
         Ok(found) if found >= acked => {

@@ -17,7 +17,7 @@ use benches::generate::{Generator, Request, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
-use benches::send::send_steps;
+use benches::send::send_write_requests;
 use serde_json::{Value, json};
 
 /// The number of initial scrapes that are kept out of the main measurement, because they include
@@ -94,7 +94,7 @@ impl Testbed<'_> {
         let servers = (0..nodes)
             .map(|index| self.start_node(index, nodes, replication_factor))
             .collect::<Result<Vec<_>>>()?;
-        wait_until_replicated(&servers, replication_factor)?;
+        wait_until_shards_are_replicated(&servers, replication_factor)?;
         Ok(servers)
     }
 }
@@ -102,7 +102,7 @@ impl Testbed<'_> {
 /// Waits until all nodes are reachable and each shard has a leader and `replication_factor`
 /// up-to-date replicas. Returns the wait in seconds.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock and waits for processes")]
-fn wait_until_replicated(servers: &[Server], replication_factor: usize) -> Result<f64> {
+fn wait_until_shards_are_replicated(servers: &[Server], replication_factor: usize) -> Result<f64> {
     let started = Instant::now();
     loop {
         let status = Client::new(&servers[0].address).get("/api/v1/cluster/status").unwrap_or_default();
@@ -166,9 +166,9 @@ fn sum_metric(servers: &[Server], name: &str) -> Result<f64> {
 
 /// Writes the samples of all `steps` to the first node and returns the cost summed over all nodes,
 /// excluding series creation.
-fn measure_writes(servers: &[Server], steps: &[Vec<Request>], connections: usize) -> Result<Value> {
+fn measure_write_cost(servers: &[Server], steps: &[Vec<Request>], connections: usize) -> Result<Value> {
     let path = "/api/v1/write";
-    send_steps(&servers[0].address, path, &steps[..CREATION_STEPS], 4)?;
+    send_write_requests(&servers[0].address, path, &steps[..CREATION_STEPS], 4)?;
     wait_until_all_idle(servers)?;
 
     let cpu = total_cpu_seconds(servers)?;
@@ -178,7 +178,7 @@ fn measure_writes(servers: &[Server], steps: &[Vec<Request>], connections: usize
     let fsyncs = sum_metric(servers, "isobar_log_flushes_total")?;
     let frames = sum_metric(servers, "isobar_peer_frames_total")?;
 
-    let sent = send_steps(&servers[0].address, path, &steps[CREATION_STEPS..], connections)?;
+    let sent = send_write_requests(&servers[0].address, path, &steps[CREATION_STEPS..], connections)?;
     let cpu_while_sending = total_cpu_seconds(servers)? - cpu;
     wait_until_all_idle(servers)?;
     let total_cpu = total_cpu_seconds(servers)? - cpu;
@@ -222,15 +222,15 @@ fn measure_query_traffic(servers: &[Server], shape: &WorkloadShape) -> Result<Va
 /// it catches up.
 fn measure_catch_up(testbed: &Testbed<'_>, steps: &[Vec<Request>]) -> Result<Value> {
     let mut servers = testbed.start_cluster(3, 3)?;
-    send_steps(&servers[0].address, "/api/v1/write", &steps[..CREATION_STEPS], 4)?;
+    send_write_requests(&servers[0].address, "/api/v1/write", &steps[..CREATION_STEPS], 4)?;
     servers.pop().context("three nodes")?.stop()?;
 
     let before = sum_metric(&servers, "isobar_replication_proposed_bytes_total")?;
-    let sent = send_steps(&servers[0].address, "/api/v1/write", &steps[CREATION_STEPS..], 4)?;
+    let sent = send_write_requests(&servers[0].address, "/api/v1/write", &steps[CREATION_STEPS..], 4)?;
     let bytes = sum_metric(&servers, "isobar_replication_proposed_bytes_total")? - before;
 
     servers.push(testbed.start_node(2, 3, 3)?);
-    let seconds = wait_until_replicated(&servers, 3)?;
+    let seconds = wait_until_shards_are_replicated(&servers, 3)?;
     let fetched = sum_metric(&servers, "isobar_replication_fetched_bytes_total")?;
     Ok(json!({"samples": sent.samples, "entry_bytes": bytes, "fetched_bytes": fetched, "seconds": seconds,
         "mb_per_s": bytes / seconds / 1e6, "samples_per_s": sent.samples as f64 / seconds}))
@@ -245,17 +245,17 @@ fn measure_scale_out(
     by_state_transfer: bool,
 ) -> Result<Value> {
     let mut servers = testbed.start_cluster(1, 1)?;
-    let sent = send_steps(&servers[0].address, "/api/v1/write", steps, 4)?;
+    let sent = send_write_requests(&servers[0].address, "/api/v1/write", steps, 4)?;
     if by_state_transfer {
         servers.pop().context("one node")?.stop()?;
         servers.push(testbed.start_node(0, 1, 1)?);
-        wait_until_replicated(&servers, 1)?;
+        wait_until_shards_are_replicated(&servers, 1)?;
     }
 
     for index in [1, 2] {
         servers.push(testbed.start_node(index, 1, 1)?);
     }
-    wait_until_replicated(&servers, 1)?;
+    wait_until_shards_are_replicated(&servers, 1)?;
 
     let settings = Command::new(testbed.isobar)
         .args(["cluster", "settings", "replication-factor=3"])
@@ -263,7 +263,7 @@ fn measure_scale_out(
         .output()?;
     ensure!(settings.status.success(), "{}", String::from_utf8_lossy(&settings.stderr));
 
-    let seconds = wait_until_replicated(&servers, 3)?;
+    let seconds = wait_until_shards_are_replicated(&servers, 3)?;
     let fetched = sum_metric(&servers, "isobar_replication_fetched_bytes_total")?;
     let received = sum_metric(&servers, "isobar_peer_received_bytes_total")?;
     Ok(
@@ -272,7 +272,7 @@ fn measure_scale_out(
     )
 }
 
-fn run_measurements(
+fn run_cluster_benchmarks(
     isobar: &str,
     shape: &WorkloadShape,
     steps: &[Vec<Request>],
@@ -292,7 +292,7 @@ fn run_measurements(
     for (nodes, replicas, connections) in [(1, 1, 4), (3, 1, 4), (3, 3, 4), (3, 3, 10), (3, 3, 25)] {
         let servers = new_testbed(&format!("write-{nodes}-{replicas}-{connections}"))?
             .start_cluster(nodes, replicas)?;
-        let mut cost = measure_writes(&servers, steps, connections)?;
+        let mut cost = measure_write_cost(&servers, steps, connections)?;
         (cost["copies"], cost["connections"]) = (replicas.into(), connections.into());
         write_results.push(cost);
         if (nodes, replicas) == (3, 1) {
@@ -401,14 +401,14 @@ fn main() -> Result<()> {
     eprintln!("generating {} series × {} steps", options.shape.series, options.shape.steps);
     let mut generator = Generator::new(&options.shape);
     let mut steps = Vec::new();
-    while let Some(step) = generator.next_step() {
+    while let Some(step) = generator.next_scrape_requests() {
         steps.push(step);
     }
 
     let mut results = Vec::new();
     for run in 0..options.runs {
         eprintln!("run {} of {}", run + 1, options.runs);
-        let result = run_measurements(&isobar, &options.shape, &steps, only_writes)?;
+        let result = run_cluster_benchmarks(&isobar, &options.shape, &steps, only_writes)?;
         println!("\n## Run {}\n", run + 1);
         print_report(&result);
         results.push(result);

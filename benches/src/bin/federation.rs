@@ -12,7 +12,7 @@ use benches::generate::{Generator, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
-use benches::send::send_steps;
+use benches::send::send_write_requests;
 use serde_json::{Value, json};
 
 /// The benchmark queries, each with a title for the kind of data that it transfers between the
@@ -73,8 +73,8 @@ fn main() -> Result<()> {
     for port in 19391..19394 {
         let region = start_node(&binary, &dir, port, "")?;
         let mut generator = Generator::new(&WorkloadShape { seed: port.into(), ..shape.clone() });
-        while let Some(step) = generator.next_step() {
-            send_steps(&region.address, "/api/v1/write", &[step], 4)?;
+        while let Some(step) = generator.next_scrape_requests() {
+            send_write_requests(&region.address, "/api/v1/write", &[step], 4)?;
         }
         config += &format!("    - {{name: r{port}, endpoints: ['http://{}']}}\n", region.address);
         regions.push(region);

@@ -10,7 +10,7 @@ use benches::generate::{Generator, Request, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
-use benches::send::send_steps;
+use benches::send::send_write_requests;
 use serde_json::{Value, json};
 
 const ADDRESS: &str = "127.0.0.1:19471";
@@ -26,7 +26,7 @@ fn generate_interleaved_steps(shape: &WorkloadShape, labels: &[(&str, &str)]) ->
         )
     };
     let mut senders: Vec<_> = (0..).zip(labels).map(sender).collect();
-    (0..labels.len()).cycle().map_while(|turn| senders[turn].next_step()).collect()
+    (0..labels.len()).cycle().map_while(|turn| senders[turn].next_scrape_requests()).collect()
 }
 
 fn measure_ingest_cost(
@@ -49,7 +49,7 @@ fn measure_ingest_cost(
     let node = Server::start(binary, &args, ADDRESS, "/-/ready", &dir.join("log"))?;
 
     let before = node.cpu_seconds()?;
-    let sent = send_steps(ADDRESS, "/api/v1/write", steps, CONNECTIONS)?;
+    let sent = send_write_requests(ADDRESS, "/api/v1/write", steps, CONNECTIONS)?;
     node.wait_until_idle(1.0)?;
     let cpu = node.cpu_seconds()? - before;
     let memory = node.memory_bytes("RssAnon")?;

@@ -14,12 +14,13 @@ use benches::generate::{Generator, HistoryGenerator, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::{Server, disk_usage_bytes, evict_from_page_cache};
-use benches::send::send_steps;
+use benches::send::send_write_requests;
 use serde_json::{Value, json};
 
 const DAY_S: i64 = 86_400;
 const CONNECTIONS: usize = 4;
-/// The number of initial scrapes, which create the series and let the router cache their order.
+/// The number of initial scrapes, which create the series and let Isobar's write router cache their
+/// order.
 const CREATION_STEPS: usize = 2;
 const QUERY_ROUNDS: usize = 7;
 
@@ -133,7 +134,7 @@ fn wait_until_days_sealed(server: &Server) -> Result<()> {
     bail!("the days were not sealed within 30 minutes")
 }
 
-fn measure_long_history(
+fn benchmark_long_history_queries(
     specs: &[ServerSpec],
     shape: &WorkloadShape,
     (days, series, interval_s): (i64, usize, i64),
@@ -152,7 +153,7 @@ fn measure_long_history(
     let mut loaded = Vec::new();
     for spec in specs {
         let server = spec.start_server()?;
-        send_steps(&server.address, "/api/v1/write", &requests, CONNECTIONS)?;
+        send_write_requests(&server.address, "/api/v1/write", &requests, CONNECTIONS)?;
         // Restart the server: that flushes all data, and stops Isobar from waiting for further
         // delayed samples.
         server.stop()?;
@@ -204,15 +205,15 @@ fn measure_active_series(specs: &[ServerSpec], shape: &WorkloadShape) -> Result<
     let mut results = json!({});
     for series in [100_000, 10_000_000] {
         let mut generator = Generator::new(&WorkloadShape { series, ..shape.clone() });
-        let steps: Vec<_> = std::iter::from_fn(move || generator.next_step()).collect();
+        let steps: Vec<_> = std::iter::from_fn(move || generator.next_scrape_requests()).collect();
         let (creation, steady) = steps.split_at_checked(CREATION_STEPS).context("too few --steps")?;
         for spec in specs {
             let server = spec.start_server()?;
-            send_steps(&server.address, "/api/v1/write", creation, CONNECTIONS)?;
+            send_write_requests(&server.address, "/api/v1/write", creation, CONNECTIONS)?;
             server.wait_until_idle(1.5)?;
 
             let before = server.cpu_seconds()?;
-            let samples = send_steps(&server.address, "/api/v1/write", steady, CONNECTIONS)?.samples;
+            let samples = send_write_requests(&server.address, "/api/v1/write", steady, CONNECTIONS)?.samples;
             server.wait_until_idle(1.5)?;
             let cpu = server.cpu_seconds()? - before;
             let memory = server.memory_bytes("RssAnon")?;
@@ -254,8 +255,8 @@ fn main() -> Result<()> {
     for part in parts.split(',') {
         println!("\n| {part} |{}", specs.iter().map(|spec| format!(" {} |", spec.name)).collect::<String>());
         results[part] = match part {
-            "month" => measure_long_history(&specs, &options.shape, (30, 5000, 60))?,
-            "year" => measure_long_history(&specs, &options.shape, (400, 2000, 300))?,
+            "month" => benchmark_long_history_queries(&specs, &options.shape, (30, 5000, 60))?,
+            "year" => benchmark_long_history_queries(&specs, &options.shape, (400, 2000, 300))?,
             "series" => measure_active_series(&specs, &options.shape)?,
             _ => bail!("there is no part {part}"),
         };

@@ -13,7 +13,7 @@ use benches::generate::{Generator, Request, WorkloadShape};
 use benches::http::Client;
 use benches::options::Options;
 use benches::process::Server;
-use benches::send::send_steps;
+use benches::send::send_write_requests;
 use serde_json::{Value, json};
 
 const ADDRESS: &str = "127.0.0.1:19470";
@@ -36,7 +36,7 @@ fn create_prometheus_snapshot(binary: &str, dir: &Path, steps: &[Vec<Request>]) 
     // Send in chunks so that the connections cannot drift an hour apart, or Prometheus would reject
     // the samples of the slower connection.
     for part in steps.chunks(40) {
-        send_steps(ADDRESS, "/api/v1/write", part, CONNECTIONS)?;
+        send_write_requests(ADDRESS, "/api/v1/write", part, CONNECTIONS)?;
     }
 
     let mut client = Client::new(ADDRESS).with_read_timeout(Duration::from_secs(600));
@@ -92,10 +92,11 @@ fn main() -> Result<()> {
     let isobar = std::fs::canonicalize(isobar)?.display().to_string();
 
     let now = shape.start_ms + shape.steps as i64 * shape.interval_ms;
-    let live =
-        Generator::new(&WorkloadShape { start_ms: now, ..shape.clone() }).next_step().context("a step")?;
+    let live = Generator::new(&WorkloadShape { start_ms: now, ..shape.clone() })
+        .next_scrape_requests()
+        .context("a step")?;
     let mut generator = Generator::new(&WorkloadShape { start_ms: shape.start_ms - 86_400_000, ..shape });
-    let steps: Vec<_> = std::iter::from_fn(|| generator.next_step()).collect();
+    let steps: Vec<_> = std::iter::from_fn(|| generator.next_scrape_requests()).collect();
 
     let dir = std::env::temp_dir().join(format!("isobar-bench-import-{}", std::process::id()));
     let snapshot = create_prometheus_snapshot(&prometheus, &dir.join("prometheus"), &steps)?;
@@ -107,13 +108,13 @@ fn main() -> Result<()> {
         {
             let node = start_server(&isobar, &dir.join("node"), &["--cluster.listen-address=127.0.0.1:0"])?;
             if has_live {
-                send_steps(ADDRESS, "/api/v1/write", std::slice::from_ref(&live), CONNECTIONS)?;
+                send_write_requests(ADDRESS, "/api/v1/write", std::slice::from_ref(&live), CONNECTIONS)?;
             }
 
             let mut result = if method == "import" {
                 measure_import(&isobar, &dir, &snapshot)?
             } else {
-                let sent = send_steps(ADDRESS, "/api/v1/write", &steps, CONNECTIONS)?;
+                let sent = send_write_requests(ADDRESS, "/api/v1/write", &steps, CONNECTIONS)?;
                 json!({"samples_per_second": (sent.samples as f64 / sent.seconds) as u64})
             };
 

@@ -21,7 +21,7 @@ use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::{Server, disk_usage_bytes};
 use benches::queries::{self, Query};
-use benches::send::send_steps;
+use benches::send::send_write_requests;
 use serde_json::{Value, json};
 
 /// The number of initial scrapes that are measured separately, because they include the cost of
@@ -124,7 +124,7 @@ fn start_server(ServerSpec { kind, binary, dir }: &ServerSpec) -> Result<Server>
 }
 
 /// Runs all measurements and returns one result per server.
-fn measure_servers(
+fn benchmark_all_servers(
     specs: &[ServerSpec],
     shape: &WorkloadShape,
     steps: &[Vec<Request>],
@@ -183,12 +183,12 @@ fn measure_ingest(
     let empty_rss = server.memory_bytes("VmRSS")?;
 
     let cpu = server.cpu_seconds()?;
-    let created = send_steps(&server.address, "/api/v1/write", &steps[..CREATION_STEPS], 4)?;
+    let created = send_write_requests(&server.address, "/api/v1/write", &steps[..CREATION_STEPS], 4)?;
     server.wait_until_idle(1.0)?;
     let creation_cpu = server.cpu_seconds()? - cpu;
 
     let cpu = server.cpu_seconds()?;
-    let main = send_steps(&server.address, "/api/v1/write", &steps[CREATION_STEPS..], 4)?;
+    let main = send_write_requests(&server.address, "/api/v1/write", &steps[CREATION_STEPS..], 4)?;
     let cpu_while_sending = server.cpu_seconds()? - cpu;
     server.wait_until_idle(3.0)?;
     let main_cpu = server.cpu_seconds()? - cpu;
@@ -346,7 +346,7 @@ fn main() -> Result<()> {
     print_progress(&format!("generating {} series × {} steps", options.shape.series, options.shape.steps));
     let mut generator = Generator::new(&options.shape);
     let mut steps = Vec::new();
-    while let Some(step) = generator.next_step() {
+    while let Some(step) = generator.next_scrape_requests() {
         steps.push(step);
     }
 
@@ -355,7 +355,7 @@ fn main() -> Result<()> {
     let mut runs = Vec::new();
     for run in 0..options.runs {
         print_progress(&format!("run {} of {}", run + 1, options.runs));
-        let results = measure_servers(&specs, &options.shape, &steps, &scope)?;
+        let results = benchmark_all_servers(&specs, &options.shape, &steps, &scope)?;
         println!("\n## Run {}\n", run + 1);
         print_report(&results);
         runs.push(results);

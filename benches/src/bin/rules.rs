@@ -19,7 +19,7 @@ use benches::generate::{Generator, Request, SERIES_PER_TARGET, WorkloadShape};
 use benches::http::Client;
 use benches::options::Options;
 use benches::process::Server;
-use benches::send::send_steps;
+use benches::send::send_write_requests;
 use serde_json::{Value, json};
 
 /// The rule evaluation interval in seconds.
@@ -200,8 +200,8 @@ fn write_current_samples(server: &Server, shape: &WorkloadShape) -> Result<()> {
     // Start ten seconds in the past, because the generator spreads the targets' timestamps over ten
     // seconds.
     let mut generator = Generator::new(&WorkloadShape { steps: 1, start_ms: now - 10_000, ..shape.clone() });
-    let steps: Vec<Vec<Request>> = generator.next_step().into_iter().collect();
-    send_steps(&server.address, "/api/v1/write", &steps, 4).map(|_| ())
+    let steps: Vec<Vec<Request>> = generator.next_scrape_requests().into_iter().collect();
+    send_write_requests(&server.address, "/api/v1/write", &steps, 4).map(|_| ())
 }
 
 /// Returns the sum of all series of a counter in the server's `/metrics`.
@@ -216,7 +216,7 @@ fn read_counter(server: &Server, name: &str) -> Result<f64> {
 }
 
 #[allow(clippy::disallowed_methods, reason = "a benchmark waits for time to pass")]
-fn sleep_intervals(intervals: u64) {
+fn sleep_for_evaluation_intervals(intervals: u64) {
     std::thread::sleep(Duration::from_secs(intervals * INTERVAL_S));
 }
 
@@ -235,13 +235,13 @@ fn measure_rule_evaluation(
     setup.write_config("groups: []\n")?;
 
     let server = setup.start_server(binary)?;
-    send_steps(&server.address, "/api/v1/write", steps, 4)?;
+    send_write_requests(&server.address, "/api/v1/write", steps, 4)?;
     server.wait_until_idle(3.0)?;
 
     write_current_samples(&server, shape)?;
     setup.write_config(&generate_rule_file(rule_count / RULES_PER_TARGET))?;
     reload_config(&server)?;
-    sleep_intervals(WARMUP_INTERVALS);
+    sleep_for_evaluation_intervals(WARMUP_INTERVALS);
 
     let names = ["prometheus_rule_evaluations_total", "prometheus_rule_evaluation_failures_total"];
     let missed = "prometheus_rule_group_iterations_missed_total";
@@ -250,7 +250,7 @@ fn measure_rule_evaluation(
     let started = Instant::now();
     let cpu = server.cpu_seconds()?;
     let system = server.system_cpu_seconds()?;
-    sleep_intervals(MEASURED_INTERVALS);
+    sleep_for_evaluation_intervals(MEASURED_INTERVALS);
     let seconds = started.elapsed().as_secs_f64();
     let cpu = server.cpu_seconds()? - cpu;
     let system = server.system_cpu_seconds()? - system;
@@ -268,7 +268,7 @@ fn measure_rule_evaluation(
 
     setup.write_config("groups: []\n")?;
     reload_config(&server)?;
-    sleep_intervals(WARMUP_INTERVALS + 1);
+    sleep_for_evaluation_intervals(WARMUP_INTERVALS + 1);
     server.wait_until_idle(2.0)?;
     let idle_rss = server.memory_bytes("VmRSS")?;
 
@@ -288,10 +288,10 @@ fn measure_rule_evaluation(
     }
     let first_notification_s = started.elapsed().as_secs_f64();
 
-    sleep_intervals(1);
+    sleep_for_evaluation_intervals(1);
     let started = Instant::now();
     let cpu_before = server.cpu_seconds()?;
-    sleep_intervals(MEASURED_INTERVALS);
+    sleep_for_evaluation_intervals(MEASURED_INTERVALS);
     let alert_cores = (server.cpu_seconds()? - cpu_before) / started.elapsed().as_secs_f64();
 
     let received = read_notifications()?.split_off(previous_count);
@@ -358,7 +358,7 @@ fn main() -> Result<()> {
 
     let mut generator = Generator::new(&options.shape);
     let mut steps = Vec::new();
-    while let Some(step) = generator.next_step() {
+    while let Some(step) = generator.next_scrape_requests() {
         steps.push(step);
     }
 

@@ -13,7 +13,7 @@ use benches::generate::{Generator, WorkloadShape};
 use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
-use benches::send::send_steps;
+use benches::send::send_write_requests;
 use serde_json::{Value, json};
 
 const QUERY: &str = "sum by (job) (rate(http_requests_total[5m]))";
@@ -93,8 +93,8 @@ fn main() -> Result<()> {
     for port in ports {
         let server = start_server("--prometheus", port, "", "--web.enable-remote-write-receiver")?;
         let mut generator = Generator::new(&WorkloadShape { seed: port.into(), ..shape.clone() });
-        while let Some(step) = generator.next_step() {
-            send_steps(&server.address, "/api/v1/write", &[step], 4)?;
+        while let Some(step) = generator.next_scrape_requests() {
+            send_write_requests(&server.address, "/api/v1/write", &[step], 4)?;
         }
         servers.push(server);
     }

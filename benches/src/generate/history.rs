@@ -56,7 +56,7 @@ impl HistoryGenerator {
         for series in &mut self.targets[target] {
             message.clone_from(&series.labels);
             for (timestamp, load) in &scrapes {
-                series.advance_value(*load, &mut self.rng);
+                series.generate_next_sample_value(*load, &mut self.rng);
                 let start = message.len();
                 message.extend_from_slice(&[0x12, 0, 0x09]);
                 message.extend_from_slice(&series.value.to_le_bytes());

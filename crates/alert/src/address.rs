@@ -90,7 +90,7 @@ impl<'a> Parser<'a> {
 
         let name = if self.0.starts_with('<') { String::new() } else { self.parse_phrase()? };
         if may_be_group && self.consume_char(':') {
-            return self.parse_group(list);
+            return self.parse_email_address_group(list);
         }
         if !self.consume_char('<') {
             return Err("missing '@' or angle-addr");
@@ -99,7 +99,7 @@ impl<'a> Parser<'a> {
         if self.consume_char('>') { Ok(()) } else { Err("unclosed angle-addr") }
     }
 
-    fn parse_group(&mut self, list: &mut Vec<EmailAddress>) -> ParseResult<()> {
+    fn parse_email_address_group(&mut self, list: &mut Vec<EmailAddress>) -> ParseResult<()> {
         self.skip_chars(SPACE);
         if self.consume_char(';') {
             return Ok(());

@@ -21,7 +21,8 @@ pub(crate) const MAX_TOTAL_ANNOTATION_BYTES: usize = 256 << 10;
 /// lease can determine whether the alert was still firing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expiry {
-    /// The alert was just posted, or was persisted by a version that persisted every resend.
+    /// The meaning of the end time is unknown: the alert was just posted, or was stored by an
+    /// Isobar version that persisted every resend.
     #[default]
     Unknown,
     /// The alert fires until its end time. The value is the persisted end time.
@@ -89,7 +90,7 @@ impl Alert {
 
     /// Returns when an evaluation last confirmed the alert's state, in milliseconds. A resend does
     /// not change it.
-    pub(crate) fn confirmed_at(&self) -> i64 {
+    pub(crate) fn last_confirmation_time(&self) -> i64 {
         self.evidence.as_ref().map_or(self.updated_at, |evidence| evidence.at)
     }
 
@@ -181,7 +182,7 @@ impl Alert {
 pub fn build_annotations(pairs: &BTreeMap<String, String>) -> Result<Labels, LabelError> {
     let mut bytes = Vec::new();
     pairs.iter().for_each(|(name, value)| model::labels::push_label_pair(&mut bytes, name, value));
-    Labels::from_canonical(&bytes)
+    Labels::from_canonical_bytes(&bytes)
 }
 
 /// Returns upstream's `LabelSet.Fingerprint`: FNV-1a over names and values, each followed by a byte

@@ -120,7 +120,7 @@ impl DeliveryContext {
             error: Some(error),
             ..DeliveryOutcome::default()
         };
-        let mut progress = match self.prepare_message(job).await {
+        let mut progress = match self.render_notification_message(job).await {
             Ok(progress) => progress,
             Err(error) => return failed(0, error),
         };
@@ -128,7 +128,7 @@ impl DeliveryContext {
         let mut backoff = BACKOFF_RANGE.0;
         let mut attempts = 0;
         loop {
-            let (decision, may_have_arrived) = match self.store.check_lease().await {
+            let (decision, may_have_arrived) = match self.store.verify_lease_is_held().await {
                 LeaseState::Lost => {
                     let error = "another node holds the alerting lease".into();
                     return DeliveryOutcome { is_abandoned: true, ..failed(attempts, error) };
@@ -141,7 +141,7 @@ impl DeliveryContext {
                     attempts += 1;
                     tokio::select! {
                         attempt = self.attempt_delivery(job, &mut progress) => attempt,
-                        () = self.wait_until_abandoned(job.lease_lost) => {
+                        () = self.wait_for_lease_loss_or_shutdown(job.lease_lost) => {
                             return DeliveryOutcome { may_have_arrived: true, is_abandoned: true, ..failed(attempts, "the node stopped".into()) };
                         }
                     }
@@ -191,7 +191,7 @@ impl DeliveryContext {
     }
 
     /// Waits until the lease is lost, or until the grace period after a shutdown has passed.
-    async fn wait_until_abandoned(&self, lease_lost: &CancellationToken) {
+    async fn wait_for_lease_loss_or_shutdown(&self, lease_lost: &CancellationToken) {
         let stopped = async {
             self.stop.cancelled().await;
             tokio::time::sleep(SHUTDOWN_GRACE).await;
@@ -210,7 +210,7 @@ impl DeliveryContext {
 
     /// Builds the message on a blocking thread, because templates can be slow and secrets are read
     /// from files.
-    async fn prepare_message(&self, job: &DeliveryJob<'_>) -> Result<DeliveryProgress, String> {
+    async fn render_notification_message(&self, job: &DeliveryJob<'_>) -> Result<DeliveryProgress, String> {
         let notification = job.notification.clone();
         let integration = job.integration.clone();
         let templates = Arc::clone(job.templates);
@@ -239,7 +239,7 @@ impl DeliveryContext {
             Ok(DeliveryProgress {
                 message,
                 message_id: String::new(),
-                redactor: Redactor::for_service(&integration.service),
+                redactor: Redactor::for_notification_service(&integration.service),
             })
         };
 
@@ -268,7 +268,7 @@ impl DeliveryContext {
 
         let mut previous_response = None;
         loop {
-            let request = match message.next_request(previous_response.as_ref()) {
+            let request = match message.next_notification_request(previous_response.as_ref()) {
                 Ok(Some(request)) => request,
                 Ok(None) => return (RetryDecision::Done, false),
                 Err(decision) => return (decision, false),

@@ -62,7 +62,7 @@ pub(crate) struct DispatcherCore {
 /// The dispatcher state that the dispatch loop, the deliveries and API requests share.
 pub(crate) struct DispatcherShared {
     pub(crate) core: Arc<tokio::sync::Mutex<DispatcherCore>>,
-    /// The latest Alertmanager configuration. [`DispatcherShared::with_core`] applies it to the
+    /// The latest Alertmanager configuration. [`DispatcherShared::with_locked_alerting_state`] applies it to the
     /// state on its next call.
     pub(crate) loaded: Mutex<Arc<ActiveConfig>>,
     pub(crate) delivery: DeliveryContext,
@@ -74,8 +74,8 @@ pub(crate) struct DispatcherShared {
     pub(crate) global: Mutex<GlobalAlerts>,
     /// Whether this node holds the alerting lease.
     pub(crate) holds_lease: watch::Sender<bool>,
-    /// Whether the state was loaded from this node's replica, without the lease, to serve reads
-    /// while there is no quorum.
+    /// Whether the alerting state was loaded from this node's replica, without the alerting lease,
+    /// to serve reads while there is no quorum.
     pub(crate) serves_from_replica: AtomicBool,
     /// Wakes the dispatch loop after a change that may have made a group due earlier.
     pub(crate) changed: Notify,
@@ -83,8 +83,9 @@ pub(crate) struct DispatcherShared {
     /// this node's built-in alerts.
     is_cluster_dispatcher: bool,
     started: AtomicBool,
-    /// The changes taken from the alerting state but not yet moved to `unsaved`. They are kept here
-    /// so that they are not lost if the persisting task is cancelled.
+    /// The changes taken from the alerting state but not yet moved to `unsaved`, the changes that
+    /// wait to be persisted. They are kept here so that they are not lost if the persisting task is
+    /// cancelled.
     encoded_changes: Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     unsaved: PendingChanges,
     tasks: TaskTracker,
@@ -143,9 +144,9 @@ impl DispatcherShared {
         *self.holds_lease.borrow()
     }
 
-    /// Runs `work` on the state on a blocking thread, passing the current time. Once started,
-    /// `work` completes even if the caller is cancelled.
-    pub(crate) async fn with_core<T: Send + 'static>(
+    /// Runs `work` on the locked alerting state on a blocking thread, passing the current time.
+    /// Once started, `work` completes even if the caller is cancelled.
+    pub(crate) async fn with_locked_alerting_state<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &mut DispatcherCore, i64) -> T + Send + 'static,
     ) -> T {
@@ -184,9 +185,9 @@ impl DispatcherShared {
             let is_outcome = |(key, value): &RecordChange| {
                 key.starts_with(b"known/") || key.starts_with(b"sending/") && value.is_none()
             };
-            return state.take_changes().into_iter().filter(|change| !is_outcome(change)).collect();
+            return state.take_changed_records().into_iter().filter(|change| !is_outcome(change)).collect();
         }
-        state.take_changes()
+        state.take_changed_records()
     }
 
     /// Persists all changes made so far. Returns once they are durable.
@@ -198,9 +199,11 @@ impl DispatcherShared {
             shared.encoded_changes.lock().append(&mut changes);
             Ok(())
         };
-        self.with_core(encode).await?;
+        self.with_locked_alerting_state(encode).await?;
         self.unsaved
-            .persist_all_changes(&*self.delivery.store, || std::mem::take(&mut *self.encoded_changes.lock()))
+            .persist_pending_state_changes(&*self.delivery.store, || {
+                std::mem::take(&mut *self.encoded_changes.lock())
+            })
             .await
     }
 
@@ -227,7 +230,10 @@ impl DispatcherShared {
 
         let final_persist = async {
             self.persist_changes().await?;
-            self.with_core(|_, core, now| core.state.mark_firing_alerts_for_persistence(now)).await;
+            self.with_locked_alerting_state(|_, core, now| {
+                core.state.mark_firing_alerts_for_persistence(now)
+            })
+            .await;
             self.persist_changes().await
         };
         if self.has_lease()
@@ -251,14 +257,16 @@ async fn run_dispatcher(shared: Arc<DispatcherShared>) {
         };
         shared.encoded_changes.lock().clear();
         shared.unsaved.clear().await;
-        shared.with_core(|shared, core, now| on_lease_acquired(shared, core, records, now)).await;
+        shared
+            .with_locked_alerting_state(|shared, core, now| on_lease_acquired(shared, core, records, now))
+            .await;
 
         let lease_lost = CancellationToken::new();
         tokio::select! {
             LeaseLost = dispatch_until_lease_lost(&shared, &lease_lost) => {}
             () = store.wait_for_lease_loss() => {}
-            // At shutdown, keep the state, so that in-flight deliveries can finish and their
-            // outcomes are persisted.
+            // At shutdown, keep the alerting state, so that in-flight notifications can finish and
+            // their outcomes are persisted.
             () = stop.cancelled() => return,
         }
 
@@ -267,7 +275,7 @@ async fn run_dispatcher(shared: Arc<DispatcherShared>) {
             shared.holds_lease.send_replace(false);
             core.state = State::default();
         };
-        shared.with_core(drop_state).await;
+        shared.with_locked_alerting_state(drop_state).await;
         shared.metrics.holds_lease.set(0);
         tracing::info!("another node holds the alerting lease");
     }
@@ -281,7 +289,7 @@ impl DispatcherCore {
         for error in errors {
             tracing::error!(%error, "failed to read an alerting state record; skipping it");
         }
-        self.state.resume_after_takeover(&self.loaded.config, now);
+        self.state.resume_alerting_after_lease_takeover(&self.loaded.config, now);
     }
 }
 
@@ -330,13 +338,13 @@ async fn dispatch_until_lease_lost(
 
             let quorum = *shared.quorum.lock();
             state.expire_alerts(&loaded.config, quorum, now);
-            state.set_standby_state(&shared.global.lock().standby);
+            state.set_standby_delay_and_region_status(&shared.global.lock().standby);
             let is_held = Arc::clone(&shared.hold_predicate.lock());
             let notifications =
                 state.flush_groups_except_held_alerts(&loaded.config, now, &|alert| is_held(alert, now));
 
             if is_gc_due {
-                state.collect_garbage(now);
+                state.remove_expired_alerting_records(now);
             }
             if shared.is_cluster_dispatcher {
                 update_gauges(&shared.metrics, state, now);
@@ -344,11 +352,13 @@ async fn dispatch_until_lease_lost(
 
             let until = |next: i64| Duration::from_millis(u64::try_from(next - now).unwrap_or(0));
             let wake = started
-                + state.next_flush_time().map_or(GC_INTERVAL, |next| until(next).min(EXPIRY_CHECK_INTERVAL));
+                + state
+                    .next_group_flush_time()
+                    .map_or(GC_INTERVAL, |next| until(next).min(EXPIRY_CHECK_INTERVAL));
             (notifications, Arc::clone(loaded), now, wake, started.elapsed())
         };
 
-        let (notifications, loaded, now, wake, step_duration) = shared.with_core(step).await;
+        let (notifications, loaded, now, wake, step_duration) = shared.with_locked_alerting_state(step).await;
         previous_now = now;
         let is_persisted = match tokio::time::timeout(PERSIST_TIMEOUT, shared.persist_changes()).await {
             Ok(Ok(())) => true,

@@ -44,7 +44,7 @@ impl DropCounters {
         let (counter, log_limit) = &self.0[reason as usize];
         counter.inc_by(alerts.len() as u64);
         if let Some(count) =
-            log_limit.count_events_and_take_if_log_due(alerts.len(), Instant::now().into_std())
+            log_limit.record_events_and_take_count_to_log(alerts.len(), Instant::now().into_std())
         {
             let label = |name| truncate_for_message(example.get(name).unwrap_or_default());
             let alertname = label("alertname");

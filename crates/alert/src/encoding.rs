@@ -41,7 +41,7 @@ pub(crate) mod matchers {
 
     pub(crate) fn serialize<S: Serializer>(matchers: &[Matcher], serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(
-            matchers.iter().map(|matcher| (matcher.name(), matcher.op().as_str(), matcher.value())),
+            matchers.iter().map(|matcher| (matcher.name(), matcher.match_op().as_str(), matcher.value())),
         )
     }
 

@@ -108,9 +108,9 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Queues alerts for [`Inbox::run_delivery`]. Returns when they are delivered, or after
-    /// `DELIVERY_TIMEOUT`.
-    pub async fn submit(&self, mut alerts: Vec<Alert>, alerting: &Alerting) {
+    /// Queues alerts for [`Inbox::run_alert_delivery_loop`]. Returns when they are delivered, or
+    /// after `DELIVERY_TIMEOUT`.
+    pub async fn queue_alerts_and_await_delivery(&self, mut alerts: Vec<Alert>, alerting: &Alerting) {
         // Drop oversized alerts here, since the lease holder would reject them.
         alerts.retain(|alert| {
             let count_invalid = |error: &&str| {
@@ -197,7 +197,11 @@ impl Inbox {
     }
 
     /// Delivers queued alerts to the lease holder, which may be this node. Never returns.
-    pub async fn run_delivery(self: Arc<Self>, alerting: Alerting, lease_holder: impl LeaseHolderClient) {
+    pub async fn run_alert_delivery_loop(
+        self: Arc<Self>,
+        alerting: Alerting,
+        lease_holder: impl LeaseHolderClient,
+    ) {
         let alerting = &alerting;
         let lease_holder = &lease_holder;
         let send_batch = |alerts: Vec<Alert>| async move {
@@ -209,10 +213,10 @@ impl Inbox {
         };
         let on_rejected =
             |labels, error: &str| alerting.record_dropped_alerts(DropReason::Invalid, &[labels], error);
-        self.deliver_batches(send_batch, on_rejected).await;
+        self.deliver_alert_batches(send_batch, on_rejected).await;
     }
 
-    async fn deliver_batches<F: Future<Output = Result<(), Failure>>>(
+    async fn deliver_alert_batches<F: Future<Output = Result<(), Failure>>>(
         &self,
         send_batch: impl Fn(Vec<Alert>) -> F,
         on_rejected: impl Fn(Labels, &str),
@@ -327,7 +331,7 @@ mod tests {
 
         let mut delivered_below = inbox.delivered_below.subscribe();
         tokio::select! {
-            () = inbox.deliver_batches(send_batch, |labels, _| dropped.lock().push(labels)) => {}
+            () = inbox.deliver_alert_batches(send_batch, |labels, _| dropped.lock().push(labels)) => {}
             _ = delivered_below.wait_for(|delivered_below| *delivered_below > 0) => {}
         }
         assert_eq!((*accepted.lock(), dropped.lock().clone()), (50, vec![test_alert("Bad", 0, 10).labels]));

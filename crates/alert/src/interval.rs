@@ -110,7 +110,7 @@ impl Interval {
         });
 
         interval.zone = fields.read_string("location").unwrap_or_default();
-        if !golang::zone_exists(&interval.zone) {
+        if !golang::time_zone_exists(&interval.zone) {
             fields.report_error("location", format!("unknown time zone {}", interval.zone));
         }
         fields.report_unknown_keys();
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
     use crate::yaml_reader::Reader;
 
-    fn parse_interval(text: &str) -> Result<Interval, Vec<String>> {
+    fn parse_time_interval_yaml(text: &str) -> Result<Interval, Vec<String>> {
         let node = golang::yaml::parse(text).unwrap();
         let reader = Reader::default();
         let interval = Interval::from_yaml(reader.mapping_reader(&node, "timeinterval.TimeInterval"));
@@ -245,7 +245,7 @@ mod tests {
             ),
             ("{}", "2026-12-18T00:00:00Z", ""),
         ] {
-            let parsed = parse_interval(interval).unwrap();
+            let parsed = parse_time_interval_yaml(interval).unwrap();
             assert!(parsed.contains_timestamp(ms(inside)), "{interval}");
             assert!(outside.is_empty() || !parsed.contains_timestamp(ms(outside)), "{interval}");
         }
@@ -263,7 +263,7 @@ mod tests {
             ),
             ("location: Mars/Base", "1:11: unknown time zone Mars/Base"),
         ] {
-            assert_eq!(parse_interval(text).unwrap_err(), [expected], "{text}");
+            assert_eq!(parse_time_interval_yaml(text).unwrap_err(), [expected], "{text}");
         }
     }
 }

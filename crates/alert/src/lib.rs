@@ -66,7 +66,7 @@ pub use inbox::{Inbox, LeaseHolderClient};
 pub use interval::Interval;
 pub use manager::RegionSilencesResponse;
 pub use manager::{Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, random_uuid};
-pub use matcher::{format_matcher, format_matchers, matches_value, parse_matcher, parse_matchers};
+pub use matcher::{format_matcher, format_matchers, matches_label_value, parse_matcher, parse_matchers};
 pub use notify::{MAX_RESPONSE_BYTES, Request, ServiceResponse};
 pub use route::{GroupTimers, Route};
 pub use schedule::Schedule;

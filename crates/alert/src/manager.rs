@@ -85,13 +85,13 @@ impl Alerting {
     /// Applies a configuration and its templates. Alerts, silences and the notification log are
     /// kept. Must be called inside a tokio runtime.
     pub fn apply_config(&self, config: Config, templates: NotificationTemplates) {
-        self.apply_config_to_built_in(config, templates);
+        self.apply_config_for_built_in_alerts(config, templates);
         self.shared.start_dispatch_loop();
     }
 
     /// Applies a configuration like [`Alerting::apply_config`], but starts only the dispatcher of
     /// built-in alerts. For a node that is not ready to take the alerting lease.
-    pub fn apply_config_to_built_in(&self, config: Config, templates: NotificationTemplates) {
+    pub fn apply_config_for_built_in_alerts(&self, config: Config, templates: NotificationTemplates) {
         self.update_config(|old| ActiveConfig {
             config: Config { tenants: old.config.tenants.clone(), ..config },
             templates: Arc::new(templates),
@@ -100,13 +100,13 @@ impl Alerting {
     }
 
     /// Postpones the notifications of the alerts that `hold` selects.
-    pub fn set_hold_predicate(&self, hold: HoldPredicate) {
+    pub fn set_notification_hold_predicate(&self, hold: HoldPredicate) {
         *self.built_in.hold_predicate.lock() = Arc::clone(&hold);
         *self.shared.hold_predicate.lock() = hold;
     }
 
     /// Replaces the limits and configurations of tenants.
-    pub fn set_tenants(&self, tenants: Tenants) {
+    pub fn set_tenant_limits_and_configs(&self, tenants: Tenants) {
         self.update_config(|old| ActiveConfig {
             config: Config { tenants, ..old.config.clone() },
             templates: Arc::clone(&old.templates),
@@ -130,7 +130,7 @@ impl Alerting {
 
     /// Calls `read` with the Alertmanager configuration that this handle may see. A tenant never
     /// sees the cluster-wide configuration, which contains the routes of other tenants.
-    fn with_visible_config<T>(&self, read: impl FnOnce(&Config) -> T) -> T {
+    fn with_tenant_visible_config<T>(&self, read: impl FnOnce(&Config) -> T) -> T {
         let loaded = Arc::clone(&self.shared.loaded.lock());
         match self.tenant.as_ref().map(|tenant| loaded.config.tenants.configs.get(tenant)) {
             None => read(&loaded.config),
@@ -164,13 +164,14 @@ impl Alerting {
             }
         }
 
-        let report =
-            self.update_and_persist(|shared, core, now| ingest_alerts(shared, core, alerts, now)).await?;
+        let report = self
+            .update_and_persist_alerting_state(|shared, core, now| ingest_alerts(shared, core, alerts, now))
+            .await?;
 
         // Resending unchanged alerts persists nothing, so a lost lease would go unnoticed. Check
         // the lease unless a quorum was seen recently.
         let has_quorum = self.shared.quorum.lock().has_recent_quorum(self.shared.clock.now_ms());
-        if !has_quorum && self.shared.delivery.store.check_lease().await != LeaseState::Held {
+        if !has_quorum && self.shared.delivery.store.verify_lease_is_held().await != LeaseState::Held {
             return Err(Failure::unavailable("this node cannot confirm its lease for alerting", RETRY_AFTER));
         }
         Ok(report)
@@ -178,12 +179,13 @@ impl Alerting {
 
     /// Applies `change` to the state and returns once it is durable. Fails if this node does not
     /// hold the lease.
-    async fn update_and_persist<T: Send + 'static>(
+    async fn update_and_persist_alerting_state<T: Send + 'static>(
         &self,
         change: impl FnOnce(&DispatcherShared, &mut DispatcherCore, i64) -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let changed =
-            self.shared.with_core(|shared, core, now| shared.has_lease().then(|| change(shared, core, now)));
+        let changed = self.shared.with_locked_alerting_state(|shared, core, now| {
+            shared.has_lease().then(|| change(shared, core, now))
+        });
         let changed = changed
             .await
             .ok_or_else(|| Failure::unavailable("this node does not hold the alerting lease", RETRY_AFTER))?;
@@ -199,7 +201,7 @@ impl Alerting {
 
     /// Records that the cluster has a quorum now. Alerts from rules expire only while this is
     /// called at least once per second.
-    pub fn record_quorum(&self) {
+    pub fn record_quorum_seen(&self) {
         self.shared.quorum.lock().record_quorum_at(self.shared.clock.now_ms());
     }
 
@@ -207,9 +209,9 @@ impl Alerting {
     /// known to this node apply to it.
     pub async fn put_built_in_alert(&self, alert: Alert) {
         let alert_to_match = alert.clone();
-        let silences = self.shared.with_core(move |shared, core, now| {
+        let silences = self.shared.with_locked_alerting_state(move |shared, core, now| {
             let has_silences = shared.has_lease() || shared.serves_from_replica.load(Ordering::Relaxed);
-            let owner = core.loaded.config.tenants.owner_if_multi_tenant(&alert_to_match);
+            let owner = core.loaded.config.tenants.owning_tenant_if_multi_tenant(&alert_to_match);
             has_silences.then(|| {
                 core.state
                     .silence_index(now)
@@ -227,13 +229,13 @@ impl Alerting {
             silences.into_iter().for_each(|silences| core.state.replace_silences(silences));
             ingest_alerts(shared, core, vec![alert], now);
         };
-        self.built_in.with_core(insert_alert).await;
+        self.built_in.with_locked_alerting_state(insert_alert).await;
         self.built_in.changed.notify_one();
     }
 
     /// Loads the alerting state from `records` of this node's replica, to serve reads while the
     /// node does not hold the lease. `None` clears that state again.
-    pub async fn serve_from_replica(&self, records: Option<Vec<(Vec<u8>, Vec<u8>)>>) {
+    pub async fn load_read_only_alerting_state(&self, records: Option<Vec<(Vec<u8>, Vec<u8>)>>) {
         let show = |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
             if !shared.has_lease() {
                 shared.serves_from_replica.store(records.is_some(), Ordering::Relaxed);
@@ -243,12 +245,12 @@ impl Alerting {
                 }
             }
         };
-        self.shared.with_core(show).await;
+        self.shared.with_locked_alerting_state(show).await;
     }
 
     /// Whether this node serves reads from its replica without holding the lease; see
-    /// [`Alerting::serve_from_replica`].
-    pub fn serves_from_replica(&self) -> bool {
+    /// [`Alerting::load_read_only_alerting_state`].
+    pub fn is_serving_reads_from_replica(&self) -> bool {
         self.shared.serves_from_replica.load(Ordering::Relaxed)
     }
 
@@ -256,18 +258,20 @@ impl Alerting {
     pub async fn firing_rule_alerts(&self) -> Vec<Alert> {
         let is_held = |alert: &&Alert| alert.expiry == Expiry::Held;
         self.shared
-            .with_core(move |_, core, _| core.state.alerts.values().filter(is_held).cloned().collect())
+            .with_locked_alerting_state(move |_, core, _| {
+                core.state.alerts.values().filter(is_held).cloned().collect()
+            })
             .await
     }
 
     /// Returns the root of the routing tree.
     pub fn root_route(&self) -> crate::Route {
-        self.with_visible_config(|config| config.route.clone())
+        self.with_tenant_visible_config(|config| config.route.clone())
     }
 
     /// Returns the text of the configuration with secrets masked.
     pub fn masked_config_yaml(&self) -> String {
-        self.with_visible_config(|config| config.masked_yaml.clone())
+        self.with_tenant_visible_config(|config| config.masked_yaml.clone())
     }
 
     /// Returns the settings of the configuration that are accepted but have no effect yet.
@@ -277,7 +281,7 @@ impl Alerting {
 
     /// Returns the names and labels of the receivers, in configuration order.
     pub fn list_receivers(&self) -> Vec<(String, BTreeMap<String, String>)> {
-        self.with_visible_config(|config| {
+        self.with_tenant_visible_config(|config| {
             let receivers = config.receiver_names.iter().filter_map(|name| config.receivers.get(name));
             receivers.map(|receiver| (receiver.name.clone(), receiver.labels.clone())).collect()
         })
@@ -287,7 +291,7 @@ impl Alerting {
     pub async fn list_silences(&self) -> Vec<Arc<Silence>> {
         let tenant = self.tenant.clone();
         self.shared
-            .with_core(move |_, core, _| {
+            .with_locked_alerting_state(move |_, core, _| {
                 core.state
                     .silences
                     .values()
@@ -302,7 +306,7 @@ impl Alerting {
         self.shared.core.lock().await.state.silences.get(id)?.view_for_tenant(self.tenant.as_ref())
     }
 
-    /// Creates or updates a silence and returns its ID; see [`State::set_silence`]. An invalid
+    /// Creates or updates a silence and returns its ID; see [`State::create_or_update_silence`]. An invalid
     /// silence fails with [`model::Code::Invalid`] and Alertmanager's error message.
     pub async fn set_silence(&self, silence: Silence) -> Result<String, Failure> {
         self.set_silence_with_id(silence, random_uuid().map_err(Failure::internal)?).await
@@ -324,18 +328,18 @@ impl Alerting {
             }
 
             tenant.iter().try_for_each(|tenant| silence.confine_to_tenant(tenant))?;
-            state.make_room_for_silence(&silence, &loaded.config, now)?;
-            state.set_silence(silence, &id, now)
+            state.enforce_tenant_silence_limit(&silence, &loaded.config, now)?;
+            state.create_or_update_silence(silence, &id, now)
         };
 
-        self.update_and_persist(set).await?.map_err(Failure::invalid)
+        self.update_and_persist_alerting_state(set).await?.map_err(Failure::invalid)
     }
 
     /// Expires a silence. Returns `false` if no visible silence has this ID.
     pub async fn expire_silence(&self, id: &str) -> Result<bool, Failure> {
         let id = id.to_owned();
         let tenant = self.tenant.clone();
-        self.update_and_persist(move |_, core, now| {
+        self.update_and_persist_alerting_state(move |_, core, now| {
             !is_other_tenants_silence(&core.state, &id, tenant.as_ref())
                 && core.state.expire_silence(&id, now)
         })
@@ -346,11 +350,11 @@ impl Alerting {
     pub async fn snapshot_firing_alerts(&self) -> Snapshot {
         let tenant = self.tenant.clone();
         let firing_alerts = move |_: &DispatcherShared, core: &mut DispatcherCore, now| {
-            FiringAlerts::capture_from_dispatcher(core, tenant.as_ref(), now)
+            FiringAlerts::snapshot_dispatcher_alerts(core, tenant.as_ref(), now)
         };
         let tables = [
-            self.shared.with_core(firing_alerts.clone()).await,
-            self.built_in.with_core(firing_alerts).await,
+            self.shared.with_locked_alerting_state(firing_alerts.clone()).await,
+            self.built_in.with_locked_alerting_state(firing_alerts).await,
         ];
         Snapshot { tables, external_url: self.shared.delivery.external_url.clone() }
     }
@@ -365,8 +369,8 @@ impl Alerting {
         if let Some(tenant) = &self.tenant {
             let tenant_view = |delivery: &Arc<Delivery>| {
                 let [firing, resolved] = *delivery.tenants.get(tenant.as_str())?;
-                // Hide the error of a group shared by several tenants: the receiver's response may
-                // quote other tenants' alerts.
+                // Hide the delivery error of an alert group shared by several tenants: the
+                // receiver's response may quote other tenants' alerts.
                 let is_hidden = delivery.tenants.len() > 1 && !delivery.error.is_empty();
                 let error = if is_hidden { "the notification failed" } else { &delivery.error }.to_owned();
                 Some(Arc::new(Delivery { firing, resolved, error, ..Delivery::clone(delivery) }))

@@ -21,7 +21,10 @@ impl AlertStateStore for NoQuorumStore {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn write_changes(&self, _changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+    fn write_alert_state_changes(
+        &self,
+        _changes: Vec<RecordChange>,
+    ) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(std::future::ready(Err(WriteError::Failed("no quorum".into()))))
     }
 
@@ -149,7 +152,7 @@ async fn fire_alert_and_collect_outcomes(
 }
 
 #[tokio::test(start_paused = true)]
-async fn notifications_and_shutdown_work_although_writes_fail() {
+async fn notifications_and_shutdown_work_although_state_store_writes_fail() {
     let (alerting, mut bodies) = start_with_receiver(NoQuorumStore, WEBHOOK, json_response(200, ""), 0).await;
     // Posting the alert fails, so its sender must retry, but the notification is sent anyway.
     assert!(alerting.put_alerts(vec![test_alert()]).await.is_err());
@@ -248,7 +251,7 @@ async fn secrets_in_receiver_error_responses_are_redacted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeat_interval_starts_at_the_delivery() {
+async fn repeat_interval_counts_from_notification_delivery() {
     let route = "route: {receiver: a, group_wait: 0s, group_interval: 10s, repeat_interval: 19s}";
     let text = format!("{route}\nreceivers: [{{name: a, {WEBHOOK}}}]");
     let (alerting, bodies) = start_with_config(VolatileStateStore, &text, json_response(200, ""), 5).await;

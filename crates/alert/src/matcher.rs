@@ -31,7 +31,7 @@ pub fn parse_matcher(text: &str) -> Result<Matcher, String> {
 
 /// Sorts matchers as Alertmanager does: by name, value and operator.
 pub(crate) fn sort_matchers(matchers: &mut [Matcher]) {
-    let operator_rank = |m: &Matcher| match m.op() {
+    let operator_rank = |m: &Matcher| match m.match_op() {
         MatchOp::Equal => 0,
         MatchOp::NotEqual => 1,
         MatchOp::Regex => 2,
@@ -44,11 +44,11 @@ pub(crate) fn sort_matchers(matchers: &mut [Matcher]) {
 
 /// Whether all `matchers` match `labels`. A missing label counts as empty.
 pub(crate) fn all_matchers_match(matchers: &[Matcher], labels: &Labels) -> bool {
-    matchers.iter().all(|matcher| matches_value(matcher, labels.get(matcher.name()).unwrap_or("")))
+    matchers.iter().all(|matcher| matches_label_value(matcher, labels.get(matcher.name()).unwrap_or("")))
 }
 
 /// Whether a label's value matches. Unlike in PromQL, `.` does not match a line feed.
-pub fn matches_value(matcher: &Matcher, value: &str) -> bool {
+pub fn matches_label_value(matcher: &Matcher, value: &str) -> bool {
     let Some(regex) = matcher.regex() else { return matcher.matches(value) };
     let mut is_match = regex.is_match(value);
     // Match again with a regex in which `.` excludes line feeds. That regex matches a subset, and
@@ -59,7 +59,7 @@ pub fn matches_value(matcher: &Matcher, value: &str) -> bool {
         let strict = Regex::compile_without_captures(&format!("(?-s:{})", matcher.value()));
         is_match = strict.map_or(true, |strict| strict.is_match(value));
     }
-    is_match == (matcher.op() == MatchOp::Regex)
+    is_match == (matcher.match_op() == MatchOp::Regex)
 }
 
 /// Formats matchers as `{a="b",c=~"d"}`, the form used in route keys.
@@ -70,7 +70,7 @@ pub fn format_matchers(matchers: &[Matcher]) -> String {
 /// Formats a matcher as `a="b"`.
 pub fn format_matcher(matcher: &Matcher) -> String {
     let name = matcher.name();
-    let operator = matcher.op().as_str();
+    let operator = matcher.match_op().as_str();
     let value = matcher.value();
     if name.contains(is_reserved_char) {
         return format!("{}{operator}{}", golang::quote(name), golang::quote(value));
@@ -162,11 +162,11 @@ fn parse_utf8_matcher_list(text: &str) -> Option<Vec<Matcher>> {
 
     let mut matchers = Vec::new();
     while !rest.is_empty() && !rest.starts_with('}') {
-        let (name, after) = parse_token(rest)?;
+        let (name, after) = parse_matcher_name_or_value(rest)?;
         let (op, after) = OPERATORS
             .iter()
             .find_map(|(text, op)| Some((*op, after.trim_start().strip_prefix(text)?.trim_start())))?;
-        let (value, after) = parse_token(after)?;
+        let (value, after) = parse_matcher_name_or_value(after)?;
         matchers.push(Matcher::new(name, op, value).ok()?);
 
         rest = after.trim_start();
@@ -181,7 +181,7 @@ fn parse_utf8_matcher_list(text: &str) -> Option<Vec<Matcher>> {
 }
 
 /// Parses a quoted string or a run of unreserved characters. Returns it and the remaining input.
-fn parse_token(text: &str) -> Option<(String, &str)> {
+fn parse_matcher_name_or_value(text: &str) -> Option<(String, &str)> {
     if text.starts_with('"') {
         let mut is_escaped = false;
         let end = text.char_indices().skip(1).find(|(_, c)| {

@@ -14,8 +14,8 @@ use crate::dispatch::{ActiveConfig, DispatcherShared};
 use crate::metrics::IntegrationLabel;
 use crate::state::{Delivery, Notification};
 
-/// The fallback delivery of each flush, keyed by group, receiver and flush time, so that it runs
-/// once for all integrations of a receiver.
+/// The delivery to fallback receivers for each flush of an alert group, keyed by group, receiver
+/// and flush time, so that it runs once for all integrations of a receiver.
 #[derive(Default)]
 pub(crate) struct Fallbacks(Mutex<BTreeMap<(String, String, i64), FallbackEntry>>);
 
@@ -24,7 +24,7 @@ pub(crate) struct Fallbacks(Mutex<BTreeMap<(String, String, i64), FallbackEntry>
 type FallbackEntry = (i64, Arc<OnceCell<bool>>);
 
 impl Fallbacks {
-    fn fallback_result_cell(&self, notification: &Notification) -> Arc<OnceCell<bool>> {
+    fn get_or_create_fallback_result_cell(&self, notification: &Notification) -> Arc<OnceCell<bool>> {
         let Notification { key, now, deadline, .. } = notification;
         let mut entries = self.0.lock();
         entries.retain(|_, (expires_at, _)| *expires_at > *now);
@@ -83,8 +83,8 @@ pub(crate) async fn send_notification(
         },
     };
     if outcome.is_abandoned {
-        // Record no outcome. The record persisted before sending shows the next lease holder that
-        // the notification may have been sent.
+        // The delivery was abandoned, so record no outcome. The record persisted before sending
+        // shows the next holder of the alerting lease that the notification may have been sent.
         return;
     }
 
@@ -92,8 +92,12 @@ pub(crate) async fn send_notification(
     record_delivery_outcome(shared, notification, receiver_name, "", &outcome, lease_lost).await;
     if !delivered && !fallback_receivers.is_empty() {
         let send_fallback =
-            || send_to_fallbacks(shared, loaded, notification, fallback_receivers, lease_lost);
-        delivered = *shared.fallbacks.fallback_result_cell(notification).get_or_init(send_fallback).await;
+            || send_to_fallback_receivers(shared, loaded, notification, fallback_receivers, lease_lost);
+        delivered = *shared
+            .fallbacks
+            .get_or_create_fallback_result_cell(notification)
+            .get_or_init(send_fallback)
+            .await;
     }
 
     // For a `no_duplicate` receiver, a notification that may have arrived counts as delivered.
@@ -116,7 +120,8 @@ pub(crate) async fn send_notification(
     }
 
     tokio::select! {
-        // If the write times out, the outcome is persisted with the next change.
+        // If persisting times out, the delivery outcome is persisted with the next change of the
+        // alerting state.
         _ = shared.persist_with_timeout() => {}
         // During shutdown, `DispatcherShared::shutdown` persists the last changes.
         () = shared.delivery.stop.cancelled() => {}
@@ -125,7 +130,7 @@ pub(crate) async fn send_notification(
 
 /// Sends the notification to the first reachable fallback receiver. Returns whether one accepted
 /// it.
-async fn send_to_fallbacks(
+async fn send_to_fallback_receivers(
     shared: &DispatcherShared,
     loaded: &ActiveConfig,
     notification: &Notification,

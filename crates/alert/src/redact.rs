@@ -33,7 +33,7 @@ pub(crate) struct Redactor(HashSet<String>);
 impl Redactor {
     /// Creates a redactor for the secrets of `service` that are not sent in a header. Reads the
     /// secret files with blocking I/O.
-    pub(crate) fn for_service(service: &Service) -> Self {
+    pub(crate) fn for_notification_service(service: &Service) -> Self {
         let mut redactor = Self::default();
         let sources: Vec<&Source> = match service {
             Service::PagerDuty(pagerduty) => vec![&pagerduty.key],
@@ -59,7 +59,7 @@ impl Redactor {
     }
 
     fn add_secret(&mut self, secret: &str) {
-        self.0.insert(normalize_for_matching(&decode_escapes(secret)));
+        self.0.insert(normalize_for_secret_matching(&decode_escapes(secret)));
     }
 
     /// Registers the credentials in a header value, such as `Bearer TOKEN`, as secrets.
@@ -103,7 +103,7 @@ impl Redactor {
             if error.starts_with(STATUS_ERROR_PREFIX) { STATUS_ERROR_PREFIX.len() + 3 } else { 0 };
         let (prefix, text) = error.split_at(error.floor_char_boundary(prefix_len));
         let text = decode_escapes(&text[..text.floor_char_boundary(MAX_SCANNED_BYTES)]);
-        let is_secret = self.mark_secret_bytes(&normalize_for_matching(&text));
+        let is_secret = self.mark_secret_bytes(&normalize_for_secret_matching(&text));
 
         let mut redacted = prefix.to_owned();
         for (offset, c) in text.char_indices() {
@@ -146,7 +146,7 @@ impl Redactor {
 
 /// Normalizes `text` for comparison, keeping its length: converts it to lowercase, and `+` to a
 /// space as in a query string.
-fn normalize_for_matching(text: &str) -> String {
+fn normalize_for_secret_matching(text: &str) -> String {
     text.to_ascii_lowercase().replace('+', " ")
 }
 

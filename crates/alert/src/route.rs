@@ -60,7 +60,10 @@ pub struct Route {
 impl Route {
     /// Creates a route with `matchers` that inherits its other settings. `position` is the parent
     /// and the route's index among its children, or `None` for the root, which gets the defaults.
-    pub(crate) fn with_inherited_settings(position: Option<(&Self, usize)>, matchers: Vec<Matcher>) -> Self {
+    pub(crate) fn new_inheriting_from_parent(
+        position: Option<(&Self, usize)>,
+        matchers: Vec<Matcher>,
+    ) -> Self {
         let own_key = format_matchers(&matchers);
         let parent = position.map(|(parent, _)| parent);
         let (key, id) = match position {
@@ -117,12 +120,12 @@ impl Route {
     }
 
     /// Returns the labels that identify the group of an alert with `labels`.
-    pub fn group_labels(&self, labels: &Labels) -> Labels {
+    pub fn group_labels_for_alert(&self, labels: &Labels) -> Labels {
         match &self.group_by {
             None => labels.clone(),
             // Global alerts never share a group with local alerts, because other regions do not
             // have the local alerts.
-            Some(names) => labels.filter_by_name(|name| {
+            Some(names) => labels.filter_labels_by_name(|name| {
                 name == SCOPE_LABEL && is_global(labels) || names.iter().any(|by| by == name)
             }),
         }

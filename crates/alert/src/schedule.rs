@@ -51,7 +51,7 @@ impl Schedule {
     }
 
     /// Whether one of the schedule's intervals contains the given Unix timestamp in ms.
-    pub fn contains(&self, timestamp_ms: i64) -> bool {
+    pub fn contains_timestamp(&self, timestamp_ms: i64) -> bool {
         self.intervals.iter().any(|interval| interval.contains_timestamp(timestamp_ms))
     }
 }
@@ -78,7 +78,7 @@ mod tests {
     fn schedule_matches_recurring_intervals_and_rejects_invalid_input() {
         let text = r#"[{"times":[{"start_time":"02:00","end_time":"04:00"}],"weekdays":["saturday","sunday"],"location":"Europe/Berlin"}]"#;
         let schedule = Schedule::parse(text).unwrap();
-        let contains = |text: &str| schedule.contains(model::time::parse_rfc3339(text).unwrap());
+        let contains = |text: &str| schedule.contains_timestamp(model::time::parse_rfc3339(text).unwrap());
         // 2026-12-19 is a Saturday.
         assert!(contains("2026-12-19T01:30:00Z") && contains("2026-12-27T02:59:00Z"));
         assert!(!contains("2026-12-19T03:30:00Z") && !contains("2026-12-21T01:30:00Z"));

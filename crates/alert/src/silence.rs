@@ -88,7 +88,7 @@ impl Silence {
     pub(crate) fn view_for_tenant(self: &Arc<Self>, tenant: Option<&TenantId>) -> Option<Arc<Self>> {
         let Some(tenant) = tenant else { return Some(Arc::clone(self)) };
         (self.tenant.as_deref() == Some(tenant.as_str())).then(|| {
-            Arc::new(Self { matchers: self.matchers_without_tenant().to_vec(), ..Self::clone(self) })
+            Arc::new(Self { matchers: self.matchers_without_tenant_label().to_vec(), ..Self::clone(self) })
         })
     }
 
@@ -97,7 +97,7 @@ impl Silence {
     pub fn state_at(&self, now: i64) -> SilenceState {
         match self.state_ignoring_schedule(now) {
             SilenceState::Active
-                if self.schedule.as_ref().is_some_and(|schedule| !schedule.contains(now)) =>
+                if self.schedule.as_ref().is_some_and(|schedule| !schedule.contains_timestamp(now)) =>
             {
                 SilenceState::Pending
             }
@@ -116,7 +116,7 @@ impl Silence {
     }
 
     /// Returns the silence's matchers, except the matcher that confines it to its tenant.
-    pub(crate) fn matchers_without_tenant(&self) -> &[Matcher] {
+    pub(crate) fn matchers_without_tenant_label(&self) -> &[Matcher] {
         match (&self.tenant, self.matchers.split_last()) {
             (Some(_), Some((_, others))) => others,
             _ => &self.matchers,
@@ -129,7 +129,7 @@ impl Silence {
         self.state_at(now) == SilenceState::Active
             && match (self.tenant.as_deref(), owner) {
                 (Some(tenant), Some(owner)) => {
-                    tenant == owner && self.matches_within_scope(self.matchers_without_tenant(), labels)
+                    tenant == owner && self.matches_within_scope(self.matchers_without_tenant_label(), labels)
                 }
                 _ => self.matches_within_scope(&self.matchers, labels),
             }
@@ -149,7 +149,7 @@ impl Silence {
         // As in Alertmanager, a negative matcher counts as a restriction even if it matches the
         // empty string.
         let is_unrestrictive = |matcher: &Matcher| {
-            matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex) && matcher.matches_empty()
+            matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex) && matcher.matches_empty()
         };
         if self.matchers.iter().all(is_unrestrictive) {
             let message =

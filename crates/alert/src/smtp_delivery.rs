@@ -32,7 +32,8 @@ pub(crate) async fn send_email(
     timeout: Duration,
 ) -> (RetryDecision, bool) {
     let mut session = None;
-    let result = tokio::time::timeout(timeout, connect_and_submit(email, mail, firewall, &mut session)).await;
+    let result =
+        tokio::time::timeout(timeout, connect_and_submit_email(email, mail, firewall, &mut session)).await;
     let result = result
         .unwrap_or_else(|_| Err(SmtpError::Io(format!("no response within {} s", timeout.as_secs_f64()))));
 
@@ -57,7 +58,7 @@ pub(crate) async fn send_email(
 
 /// Connects to the relay and submits the email. Stores the session in `session_out`, so that the
 /// caller still has it after a timeout.
-async fn connect_and_submit(
+async fn connect_and_submit_email(
     email: &Email,
     mail: &Mail,
     firewall: &Firewall,
@@ -68,7 +69,7 @@ async fn connect_and_submit(
     let is_implicit_tls = email.implicit_tls.unwrap_or(port == SMTPS_PORT);
     let tls = if is_implicit_tls || email.require_tls { Some(build_tls_client(email).await?) } else { None };
 
-    let mut session = Session::new(connect_to_relay(host, port, firewall).await?);
+    let mut session = Session::new(connect_to_smtp_relay(host, port, firewall).await?);
     if let Some(tls) = tls.as_ref().filter(|_| is_implicit_tls) {
         session = session.start_tls(tls).await?;
     }
@@ -76,7 +77,7 @@ async fn connect_and_submit(
     session.exchange_greetings(&email.hello).await?;
 
     if let Some(tls) = tls.as_ref().filter(|_| !is_implicit_tls) {
-        if session.extension_parameters("STARTTLS").is_none() {
+        if session.advertised_extension_parameters("STARTTLS").is_none() {
             let error =
                 "'require_tls' is true (default) but the server does not advertise the STARTTLS extension";
             return Err(SmtpError::Temporary(error.into()));
@@ -102,10 +103,11 @@ async fn build_tls_client(email: &Email) -> Result<TlsClient, SmtpError> {
     client.map_err(|error| invalid(error.to_string()))?.map_err(|error| invalid(error.to_string()))
 }
 
-async fn connect_to_relay(host: &str, port: u16, firewall: &Firewall) -> Result<TcpStream, SmtpError> {
+async fn connect_to_smtp_relay(host: &str, port: u16, firewall: &Firewall) -> Result<TcpStream, SmtpError> {
     let failed = |error: String| SmtpError::Io(format!("establish connection to server: {error}"));
     let mut last_error = "the name has no address".to_owned();
-    let addresses = lookup_host((host, port)).await.and_then(|found| firewall.filter_allowed(found));
+    let addresses =
+        lookup_host((host, port)).await.and_then(|found| firewall.filter_allowed_addresses(found));
     for address in addresses.map_err(|error| failed(error.to_string()))? {
         last_error = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),

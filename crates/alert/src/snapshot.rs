@@ -37,7 +37,7 @@ pub struct GroupStatus {
     pub route_labels: BTreeMap<String, String>,
     /// The name of the group's receiver.
     pub receiver: String,
-    /// The time intervals that mute the group.
+    /// The names of the Alertmanager time intervals that mute the alert group.
     pub muted_by: Vec<String>,
     /// The firing alerts of the group.
     pub alerts: Vec<AlertStatus>,
@@ -61,7 +61,7 @@ pub(crate) struct FiringAlerts {
 }
 
 impl FiringAlerts {
-    pub(crate) fn capture_from_dispatcher(
+    pub(crate) fn snapshot_dispatcher_alerts(
         DispatcherCore { state, loaded }: &mut DispatcherCore,
         tenant: Option<&TenantId>,
         now: i64,
@@ -85,7 +85,7 @@ impl FiringAlerts {
         }
     }
 
-    fn index_inhibit_sources(&self) -> InhibitSources<'_> {
+    fn index_inhibiting_alerts(&self) -> InhibitSources<'_> {
         InhibitSources::new(&self.active_config.config, &self.alerts, self.now)
     }
 
@@ -138,7 +138,7 @@ impl Snapshot {
     pub fn list_alerts(&self, label_filter: impl Fn(&Labels) -> bool) -> Vec<AlertStatus> {
         let mut statuses = Vec::new();
         for table in &self.tables {
-            let sources = table.index_inhibit_sources();
+            let sources = table.index_inhibiting_alerts();
             let alerts = table.alerts.values().filter(|alert| label_filter(&alert.labels));
             statuses.extend(alerts.map(|alert| table.alert_status(alert, &sources)));
         }
@@ -155,7 +155,7 @@ impl Snapshot {
     ) -> Vec<GroupStatus> {
         let mut groups = Vec::new();
         for table in &self.tables {
-            let sources = table.index_inhibit_sources();
+            let sources = table.index_inhibiting_alerts();
             let routes = table.active_config.config.all_routes();
             let status = |alert: &&Alert| {
                 let mut status = table.alert_status(alert, &sources);

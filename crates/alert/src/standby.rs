@@ -55,7 +55,7 @@ impl Standby {
     /// Regions that have caught up rank first. Ties are broken by name, so that all regions agree
     /// regardless of the order in their configurations.
     #[must_use]
-    pub fn ranked_after_peer_poll<'a>(
+    pub fn rank_among_polled_regions<'a>(
         &self,
         own_name: Option<&str>,
         is_catching_up: bool,
@@ -81,15 +81,18 @@ mod tests {
     fn returning_region_stays_on_standby_for_one_poll_after_catching_up() {
         let mut eu = Standby::default();
         let delays = [true, false, false].map(|is_catching_up| {
-            eu = eu.ranked_after_peer_poll(Some("eu"), is_catching_up, [("us", false)].into_iter());
+            eu = eu.rank_among_polled_regions(Some("eu"), is_catching_up, [("us", false)].into_iter());
             eu.delay
         });
         assert_eq!(delays, [STANDBY_DELAY_MS, STANDBY_DELAY_MS, 0]);
         assert_eq!(
-            eu.ranked_after_peer_poll(Some("us"), false, [("ap", true), ("eu", false)].into_iter())
+            eu.rank_among_polled_regions(Some("us"), false, [("ap", true), ("eu", false)].into_iter())
                 .regions_ahead,
             ["eu"]
         );
-        assert_eq!(Standby::default().ranked_after_peer_poll(Some("eu"), true, std::iter::empty()).delay, 0);
+        assert_eq!(
+            Standby::default().rank_among_polled_regions(Some("eu"), true, std::iter::empty()).delay,
+            0
+        );
     }
 }

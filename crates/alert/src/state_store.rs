@@ -26,7 +26,7 @@ pub trait AlertStateStore: Send + Sync {
     fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>>;
 
     /// Writes the changes atomically. On success they are durable on a quorum of nodes.
-    fn write_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>>;
+    fn write_alert_state_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>>;
 
     /// Waits until this node no longer holds the lease.
     fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()>;
@@ -44,7 +44,10 @@ impl AlertStateStore for VolatileStateStore {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn write_changes(&self, _changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+    fn write_alert_state_changes(
+        &self,
+        _changes: Vec<RecordChange>,
+    ) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -60,7 +63,7 @@ impl AlertStateStore for VolatileStateStore {
 /// The error of a write to an [`AlertStateStore`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteError {
-    /// This node no longer holds the lease.
+    /// This node no longer holds the alerting lease.
     LeaseLost,
     /// A temporary failure, with its reason. The write may have been applied anyway, and can be
     /// retried.
@@ -92,11 +95,11 @@ impl LeaseCheckedStore {
 
     /// Returns the state of the lease. Checks it with an empty write unless it was confirmed
     /// recently.
-    pub(crate) async fn check_lease(&self) -> LeaseState {
+    pub(crate) async fn verify_lease_is_held(&self) -> LeaseState {
         if self.clock.monotonic_time().saturating_sub(*self.confirmed_at.lock()) < LEASE_CONFIRMATION_TTL {
             return LeaseState::Held;
         }
-        match tokio::time::timeout(LEASE_CHECK_TIMEOUT, self.write_changes(Vec::new())).await {
+        match tokio::time::timeout(LEASE_CHECK_TIMEOUT, self.write_alert_state_changes(Vec::new())).await {
             Ok(Ok(())) => LeaseState::Held,
             Ok(Err(WriteError::LeaseLost)) => LeaseState::Lost,
             Ok(Err(WriteError::Failed(_))) | Err(_) => LeaseState::Unknown,
@@ -109,10 +112,10 @@ impl AlertStateStore for LeaseCheckedStore {
         self.inner.acquire_lease()
     }
 
-    fn write_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+    fn write_alert_state_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(async move {
             let started = self.clock.monotonic_time();
-            self.inner.write_changes(changes).await?;
+            self.inner.write_alert_state_changes(changes).await?;
             let mut confirmed_at = self.confirmed_at.lock();
             *confirmed_at = started.max(*confirmed_at);
             Ok(())
@@ -139,7 +142,7 @@ pub(crate) struct LeaseLost;
 impl PendingChanges {
     /// Adds the result of `changes` to the pending changes and persists all of them, retrying until
     /// they are durable or the lease is lost. Cancellation-safe.
-    pub(crate) async fn persist_all_changes(
+    pub(crate) async fn persist_pending_state_changes(
         &self,
         store: &dyn AlertStateStore,
         changes: impl FnOnce() -> BTreeMap<Vec<u8>, Option<Vec<u8>>>,
@@ -158,7 +161,7 @@ impl PendingChanges {
             let batch: Vec<RecordChange> = batch.map(|(key, value)| (key.clone(), value.clone())).collect();
             let keys: Vec<Vec<u8>> = batch.iter().map(|(key, _)| key.clone()).collect();
 
-            match store.write_changes(batch).await {
+            match store.write_alert_state_changes(batch).await {
                 Ok(()) => keys.iter().for_each(|key| {
                     unsaved.remove(key);
                 }),

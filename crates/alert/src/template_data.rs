@@ -14,11 +14,11 @@ pub(crate) static KV: Kind = Kind {
     underlying: "map[string]string",
     methods: &[
         ("SortedPairs", &[], |kv, _| Ok(sorted_pairs(kv))),
-        ("Names", &[], |kv, _| Ok(collect_pair_field(&sorted_pairs(kv), "Name"))),
-        ("Values", &[], |kv, _| Ok(collect_pair_field(&sorted_pairs(kv), "Value"))),
+        ("Names", &[], |kv, _| Ok(collect_field_of_label_pairs(&sorted_pairs(kv), "Name"))),
+        ("Values", &[], |kv, _| Ok(collect_field_of_label_pairs(&sorted_pairs(kv), "Value"))),
         ("Remove", &[Param::Of(&STRINGS)], |kv, args| {
-            let mut entries = kv.entries().cloned().unwrap_or_default();
-            for name in args[0].items().unwrap_or_default() {
+            let mut entries = kv.as_map_entries().cloned().unwrap_or_default();
+            for name in args[0].as_list_items().unwrap_or_default() {
                 entries.remove(name.as_text().unwrap_or_default());
             }
             Ok(Value::new_map(&KV, entries))
@@ -29,14 +29,14 @@ pub(crate) static KV: Kind = Kind {
     has_string_elements: true,
 };
 
-static PAIR: Kind = Kind::without_methods("template.Pair", false);
+static PAIR: Kind = Kind::new_type_without_methods("template.Pair", false);
 
 static PAIRS: Kind = Kind {
     name: "template.Pairs",
     underlying: "[]template.Pair",
     methods: &[
-        ("Names", &[], |pairs, _| Ok(collect_pair_field(pairs, "Name"))),
-        ("Values", &[], |pairs, _| Ok(collect_pair_field(pairs, "Value"))),
+        ("Names", &[], |pairs, _| Ok(collect_field_of_label_pairs(pairs, "Name"))),
+        ("Values", &[], |pairs, _| Ok(collect_field_of_label_pairs(pairs, "Value"))),
         ("String", &[], |pairs, _| Ok(format_pairs(pairs).into())),
     ],
     string_method: Some(format_pairs),
@@ -47,15 +47,16 @@ static TEXTS: Kind = Kind {
     name: "template.Strings",
     underlying: "[]string",
     methods: &[("Join", &[Param::Text], |texts, args| {
-        let texts: Vec<&str> = texts.items().unwrap_or_default().iter().filter_map(Value::as_text).collect();
+        let texts: Vec<&str> =
+            texts.as_list_items().unwrap_or_default().iter().filter_map(Value::as_text).collect();
         Ok(texts.join(args[0].as_text().unwrap_or_default()).into())
     })],
     string_method: None,
     has_string_elements: true,
 };
 
-static ALERT: Kind = Kind::without_methods("template.Alert", false);
-static ALERT_SLICE: Kind = Kind::without_methods("[]template.Alert", false);
+static ALERT: Kind = Kind::new_type_without_methods("template.Alert", false);
+static ALERT_SLICE: Kind = Kind::new_type_without_methods("[]template.Alert", false);
 
 static ALERTS: Kind = Kind {
     name: "template.Alerts",
@@ -68,11 +69,11 @@ static ALERTS: Kind = Kind {
     has_string_elements: false,
 };
 
-static DATA: Kind = Kind::without_methods("*template.Data", false);
+static DATA: Kind = Kind::new_type_without_methods("*template.Data", false);
 
 /// Returns the pairs of `kv` sorted by name, with `alertname` first.
 fn sorted_pairs(kv: &Value) -> Value {
-    let mut entries: Vec<(&String, &Value)> = kv.entries().into_iter().flatten().collect();
+    let mut entries: Vec<(&String, &Value)> = kv.as_map_entries().into_iter().flatten().collect();
     entries.sort_by_key(|(name, _)| (*name != "alertname", *name));
     let pair = |(name, value): (&String, &Value)| {
         Value::new_struct(
@@ -83,23 +84,25 @@ fn sorted_pairs(kv: &Value) -> Value {
     Value::new_list(&PAIRS, entries.into_iter().map(pair).collect())
 }
 
-fn collect_pair_field(pairs: &Value, name: &str) -> Value {
-    let items = pairs.items().unwrap_or_default();
-    Value::new_list(&TEXTS, items.iter().filter_map(|pair| pair.field(name).cloned()).collect())
+fn collect_field_of_label_pairs(pairs: &Value, name: &str) -> Value {
+    let items = pairs.as_list_items().unwrap_or_default();
+    Value::new_list(&TEXTS, items.iter().filter_map(|pair| pair.get_struct_field(name).cloned()).collect())
 }
 
 fn format_pairs(pairs: &Value) -> String {
-    let text =
-        |pair: &Value, name: &str| pair.field(name).and_then(Value::as_text).unwrap_or_default().to_owned();
-    let items = pairs.items().unwrap_or_default().iter();
+    let text = |pair: &Value, name: &str| {
+        pair.get_struct_field(name).and_then(Value::as_text).unwrap_or_default().to_owned()
+    };
+    let items = pairs.as_list_items().unwrap_or_default().iter();
     items.map(|pair| format!("{}={}", text(pair, "Name"), text(pair, "Value"))).collect::<Vec<_>>().join(", ")
 }
 
 fn filter_by_status(alerts: &Value, status: &str) -> Value {
-    let has_status = |alert: &&Value| alert.field("Status").and_then(Value::as_text) == Some(status);
+    let has_status =
+        |alert: &&Value| alert.get_struct_field("Status").and_then(Value::as_text) == Some(status);
     Value::new_list(
         &ALERT_SLICE,
-        alerts.items().unwrap_or_default().iter().filter(has_status).cloned().collect(),
+        alerts.as_list_items().unwrap_or_default().iter().filter(has_status).cloned().collect(),
     )
 }
 
@@ -135,7 +138,7 @@ impl TemplateData<'_> {
 
     /// Builds the value of `.` in templates. `extra_fields` are the fields that only webhooks have.
     pub fn to_template_value(&self, extra_fields: Vec<(&'static str, &'static str, Value)>) -> Value {
-        let kv = |labels: &Labels| Value::string_map(&KV, labels);
+        let kv = |labels: &Labels| Value::new_string_map(&KV, labels);
         let alert_to_value = |alert_to_value: &Alert| {
             let resolved = alert_to_value.is_resolved(self.now);
             let ends_at = if resolved { Time::from_ms(alert_to_value.ends_at) } else { Time::ZERO };
@@ -158,7 +161,7 @@ impl TemplateData<'_> {
             let shared = |(name, value): &(&str, &str)| {
                 others.iter().all(|alert| labels_of(alert).get(name).unwrap_or("") == *value)
             };
-            Value::string_map(&KV, labels_of(first).iter().filter(shared))
+            Value::new_string_map(&KV, labels_of(first).iter().filter(shared))
         };
 
         let route_labels = self.route_labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
@@ -170,7 +173,7 @@ impl TemplateData<'_> {
             ("GroupLabels", "groupLabels", kv(self.group_labels)),
             ("CommonLabels", "commonLabels", common_pairs(|alert| &alert.labels)),
             ("CommonAnnotations", "commonAnnotations", common_pairs(|alert| &alert.annotations)),
-            ("RouteLabels", "routeLabels", Value::string_map(&KV, route_labels)),
+            ("RouteLabels", "routeLabels", Value::new_string_map(&KV, route_labels)),
             ("ExternalURL", "externalURL", self.external_url.into()),
         ];
         fields.extend(extra_fields);

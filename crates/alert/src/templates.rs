@@ -95,15 +95,17 @@ impl NotificationTemplates {
 
     /// Like [`NotificationTemplates::render_template`], but the fields of the webhook `payload`
     /// replace those derived from `data`.
-    pub fn render_with_webhook_payload(
+    pub fn render_template_with_webhook_payload(
         &self,
         text: &str,
         escape_html: bool,
         data: &TemplateData<'_>,
         payload: &serde_json::Value,
     ) -> Result<String, String> {
-        let renderer = self
-            .new_renderer(overlay::overlay_payload(&data.to_template_value(Vec::new()), payload), data.now);
+        let renderer = self.new_renderer(
+            overlay::override_with_webhook_payload(&data.to_template_value(Vec::new()), payload),
+            data.now,
+        );
         if escape_html { renderer.render_html(text) } else { renderer.render_text(text) }
     }
 
@@ -126,15 +128,15 @@ pub(crate) struct Renderer<'a> {
 impl Renderer<'_> {
     /// Renders the template `text` without escaping.
     pub(crate) fn render_text(&self, text: &str) -> Result<String, String> {
-        self.render_in_mode(text, Mode::Text)
+        self.render_with_escaping_mode(text, Mode::Text)
     }
 
     /// Renders the template `text` with HTML escaping.
     pub(crate) fn render_html(&self, text: &str) -> Result<String, String> {
-        self.render_in_mode(text, Mode::Html)
+        self.render_with_escaping_mode(text, Mode::Html)
     }
 
-    fn render_in_mode(&self, text: &str, mode: Mode) -> Result<String, String> {
+    fn render_with_escaping_mode(&self, text: &str, mode: Mode) -> Result<String, String> {
         let (out, error) = self.render_until_error(text, mode);
         error.map_or(Ok(out), Err)
     }
@@ -155,21 +157,24 @@ impl Renderer<'_> {
 
     /// Renders every string in `value` as a template, recursively. As in Alertmanager, each
     /// rendered value is parsed as YAML, so `1.50` becomes a number.
-    pub(crate) fn render_value(&self, value: &Value) -> Result<Value, String> {
+    pub(crate) fn render_nested_templates(&self, value: &Value) -> Result<Value, String> {
         Ok(match value {
             Value::Text(text) => {
                 let text = self.render_text(text)?;
-                match golang::yaml::parse_single_document(&text).map(|node| node.to_payload_value()) {
+                match golang::yaml::parse_single_document(&text)
+                    .map(|node| node.to_notification_payload_value())
+                {
                     Some(Value::Text(_)) | None => text.into(),
                     Some(value) => value,
                 }
             }
             Value::List(list) => Value::any_list(
-                list.items.iter().map(|item| self.render_value(item)).collect::<Result<_, _>>()?,
+                list.items.iter().map(|item| self.render_nested_templates(item)).collect::<Result<_, _>>()?,
             ),
             Value::Map(map) => {
-                let render_entry =
-                    |(key, value): (&String, &Value)| Ok((self.render_text(key)?, self.render_value(value)?));
+                let render_entry = |(key, value): (&String, &Value)| {
+                    Ok((self.render_text(key)?, self.render_nested_templates(value)?))
+                };
                 Value::any_map(map.entries.iter().map(render_entry).collect::<Result<_, String>>()?)
             }
             other => other.clone(),
@@ -182,7 +187,7 @@ impl Renderer<'_> {
         }
         // Charges the template's execution budget, because compiling a large regular expression
         // takes about 10 ms.
-        self.budget.charge_steps(20_000)?;
+        self.budget.charge_template_execution_steps(20_000)?;
         let regex = regexp::compile_unanchored(pattern).map_err(|error| error.0)?;
         self.regexes.borrow_mut().insert(pattern.to_owned(), regex.clone());
         Ok(regex)
@@ -236,7 +241,7 @@ impl Functions for TemplateFunctions<'_> {
             "title" => golang::to_title_case(text(0), true).into(),
             "trimSpace" => text(0).trim().into(),
             "join" => {
-                let words = arguments.get(1).and_then(Value::items).unwrap_or_default();
+                let words = arguments.get(1).and_then(Value::as_list_items).unwrap_or_default();
                 words.iter().filter_map(Value::as_text).collect::<Vec<_>>().join(text(0)).into()
             }
             "match" => Value::Bool(regex(text(0))?.is_match(text(1))),
@@ -244,12 +249,12 @@ impl Functions for TemplateFunctions<'_> {
             "safeHtml" => Value::Markup(Markup::Html, text(0).into()),
             "safeUrl" => Value::Markup(Markup::Url, text(0).into()),
             "urlUnescape" => golang::query_unescape(text(0))?.into(),
-            "stringSlice" => Value::string_list(&STRINGS, arguments.iter().filter_map(Value::as_text)),
+            "stringSlice" => Value::new_string_list(&STRINGS, arguments.iter().filter_map(Value::as_text)),
             // The route labels in the data are already rendered.
             "routeLabels" => {
-                let labels = self.renderer.and_then(|renderer| renderer.data.field("RouteLabels"));
+                let labels = self.renderer.and_then(|renderer| renderer.data.get_struct_field("RouteLabels"));
                 labels
-                    .and_then(Value::entries)
+                    .and_then(Value::as_map_entries)
                     .and_then(|labels| labels.get(text(0)))
                     .cloned()
                     .unwrap_or_else(|| "".into())
@@ -419,7 +424,7 @@ mod tests {
             r#"{a: '{{ printf "1.50" }}', '{{ print "k" }}': ['{x: z, 1: omitted}', '[a] b'], n: 3}"#,
         )
         .unwrap();
-        let rendered = renderer.render_value(&payload.to_value()).unwrap();
+        let rendered = renderer.render_nested_templates(&payload.to_value()).unwrap();
         assert_eq!(golang::to_json(&rendered).unwrap(), r#"{"a":1.5,"k":[{"x":"z"},"[a] b"],"n":3}"#);
     }
 }

@@ -33,11 +33,11 @@ impl Tenants {
     }
 
     /// Returns the tenant that owns `alert`, or `None` without multi-tenancy.
-    pub(crate) fn owner_if_multi_tenant<'a>(&self, alert: &'a Alert) -> Option<&'a str> {
+    pub(crate) fn owning_tenant_if_multi_tenant<'a>(&self, alert: &'a Alert) -> Option<&'a str> {
         self.is_enabled.then(|| self.owning_tenant(alert))
     }
 
-    fn effective_limit(&self, configured: Option<u64>, default: u64) -> usize {
+    fn configured_or_default_limit(&self, configured: Option<u64>, default: u64) -> usize {
         configured
             .or(self.is_enabled.then_some(default))
             .filter(|limit| *limit > 0)
@@ -45,11 +45,11 @@ impl Tenants {
     }
 
     pub(crate) fn max_alerts(&self, tenant: &str) -> usize {
-        self.effective_limit(self.limits.for_tenant(tenant).max_alerts, MAX_ALERTS)
+        self.configured_or_default_limit(self.limits.for_tenant(tenant).max_alerts, MAX_ALERTS)
     }
 
     pub(crate) fn max_silences(&self, tenant: &str) -> usize {
-        self.effective_limit(self.limits.for_tenant(tenant).max_silences, MAX_SILENCES)
+        self.configured_or_default_limit(self.limits.for_tenant(tenant).max_silences, MAX_SILENCES)
     }
 
     /// Returns the tenant configuration to which a route ID or group key belongs, or `None` if it

@@ -23,7 +23,7 @@ pub(crate) struct Reader {
     /// The directory against which relative paths in the configuration are resolved.
     pub(crate) dir: PathBuf,
     decoder: RefCell<Decoder>,
-    inactive_settings: RefCell<Vec<String>>,
+    settings_without_effect: RefCell<Vec<String>>,
     warnings: RefCell<Vec<String>>,
 }
 
@@ -50,8 +50,8 @@ impl Reader {
     }
 
     /// Removes and returns the settings that were accepted but have no effect yet.
-    pub(crate) fn take_inactive_settings(&self) -> Vec<String> {
-        self.inactive_settings.take()
+    pub(crate) fn take_settings_without_effect(&self) -> Vec<String> {
+        self.settings_without_effect.take()
     }
 
     /// Removes and returns the warnings: mistakes that do not stop the file from loading.
@@ -63,8 +63,8 @@ impl Reader {
         self.warnings.borrow_mut().push(format!("{}:{}: {message}", node.line, node.column));
     }
 
-    pub(crate) fn record_inactive_setting(&self, setting: impl Into<String>) {
-        self.inactive_settings.borrow_mut().push(setting.into());
+    pub(crate) fn record_setting_without_effect(&self, setting: impl Into<String>) {
+        self.settings_without_effect.borrow_mut().push(setting.into());
     }
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct MappingReader<'n> {
 
 impl<'n> MappingReader<'n> {
     /// Consumes `key` and returns its value, even if it is null.
-    fn take_value(&mut self, key: &str) -> Option<&'n Node> {
+    fn take_value_of_key(&mut self, key: &str) -> Option<&'n Node> {
         let pair = self.pairs.iter_mut().find(|(name, ..)| name.scalar_text() == Some(key))?;
         pair.2 = true;
         Some(pair.1)
@@ -87,17 +87,17 @@ impl<'n> MappingReader<'n> {
 
     /// Consumes `key` and returns its value, unless it is absent or null.
     pub(crate) fn take_non_null_value(&mut self, key: &str) -> Option<&'n Node> {
-        self.take_value(key).filter(|value| value.kind != Kind::Null)
+        self.take_value_of_key(key).filter(|value| value.kind != Kind::Null)
     }
 
     /// Whether `key` is present with the value null.
     pub(crate) fn is_null(&mut self, key: &str) -> bool {
-        self.take_value(key).is_some_and(|value| value.kind == Kind::Null)
+        self.take_value_of_key(key).is_some_and(|value| value.kind == Kind::Null)
     }
 
     /// Returns the node at which errors about `key` are reported: its value, or the mapping if the
     /// key is absent.
-    fn error_position(&self, key: &str) -> &'n Node {
+    fn yaml_node_for_errors(&self, key: &str) -> &'n Node {
         self.pairs
             .iter()
             .find(|(name, ..)| name.scalar_text() == Some(key))
@@ -106,17 +106,17 @@ impl<'n> MappingReader<'n> {
 
     /// Reports a configuration error at the position of `key`.
     pub(crate) fn report_error(&self, key: &str, message: impl std::fmt::Display) {
-        self.report_error_at(self.error_position(key), message);
+        self.report_error_at(self.yaml_node_for_errors(key), message);
     }
 
     /// Reports a mistake at `key` that does not stop the file from loading.
     pub(crate) fn report_warning(&self, key: &str, message: impl std::fmt::Display) {
-        self.reader.report_warning_at(self.error_position(key), message);
+        self.reader.report_warning_at(self.yaml_node_for_errors(key), message);
     }
 
     /// Reports a configuration error at the position of `node`.
     pub(crate) fn report_error_at(&self, node: &Node, message: impl std::fmt::Display) {
-        self.reader.decoder.borrow_mut().record_error(node, message);
+        self.reader.decoder.borrow_mut().record_invalid_value(node, message);
     }
 
     /// Reports every key that was not consumed as an unknown field.
@@ -144,7 +144,7 @@ impl<'n> MappingReader<'n> {
     }
 
     /// Reads the entries of the mapping under `key`.
-    pub(crate) fn read_pairs(&mut self, key: &str) -> &'n [(Node, Node)] {
+    pub(crate) fn read_key_value_pairs(&mut self, key: &str) -> &'n [(Node, Node)] {
         self.take_non_null_value(key).map_or(&[], |node| {
             self.reader.decoder.borrow_mut().mapping_pairs(node, "map[string]interface {}")
         })
@@ -152,7 +152,7 @@ impl<'n> MappingReader<'n> {
 
     /// Reads the string under `key`. YAML null is read as the empty string.
     pub(crate) fn read_string(&mut self, key: &str) -> Option<String> {
-        self.take_value(key).map(|node| self.reader.decoder.borrow_mut().decode_string(node))
+        self.take_value_of_key(key).map(|node| self.reader.decoder.borrow_mut().decode_string(node))
     }
 
     /// Reads a string. Returns `None` if it is absent, empty or null.
@@ -167,7 +167,7 @@ impl<'n> MappingReader<'n> {
 
     /// Warns if `text` is not a valid template. This is not an error, because Alertmanager parses
     /// the template only when it notifies, and so loads such a file.
-    pub(crate) fn check_template(&self, key: &str, name: &str, text: &str) {
+    pub(crate) fn warn_if_template_invalid(&self, key: &str, name: &str, text: &str) {
         if let Err(error) = crate::templates::check_template_syntax(text) {
             self.report_warning(key, format!("{name} will fail to render: {error}"));
         }
@@ -175,18 +175,20 @@ impl<'n> MappingReader<'n> {
 
     /// Reads a template, and warns if its syntax is invalid.
     pub(crate) fn read_template(&mut self, key: &str) -> Option<String> {
-        self.read_string(key).inspect(|text| self.check_template(key, key, text))
+        self.read_string(key).inspect(|text| self.warn_if_template_invalid(key, key, text))
     }
 
     /// Reads a mapping whose values are templates, and warns of invalid ones.
     pub(crate) fn read_template_map(&mut self, key: &str) -> BTreeMap<String, String> {
         let templates = self.read_string_map(key);
-        templates.iter().for_each(|(name, text)| self.check_template(key, &format!("{key}.{name}"), text));
+        templates
+            .iter()
+            .for_each(|(name, text)| self.warn_if_template_invalid(key, &format!("{key}.{name}"), text));
         templates
     }
 
     /// Reads a list of strings.
-    pub(crate) fn read_strings(&mut self, key: &str) -> Option<Vec<String>> {
+    pub(crate) fn read_string_list(&mut self, key: &str) -> Option<Vec<String>> {
         self.take_non_null_value(key).map(|node| self.reader.decoder.borrow_mut().decode_string_list(node))
     }
 
@@ -208,7 +210,7 @@ impl<'n> MappingReader<'n> {
         if default && self.is_null(key) {
             self.report_warning(key, format!("{key} has no value, which means false"));
         }
-        self.take_value(key).map_or(default, |node| self.reader.decoder.borrow_mut().decode_bool(node))
+        self.take_value_of_key(key).map_or(default, |node| self.reader.decoder.borrow_mut().decode_bool(node))
     }
 
     /// Reads an integer, or returns 0 if the key is absent.
@@ -231,7 +233,7 @@ impl<'n> MappingReader<'n> {
 
     /// Reads the Go `time.Duration` under `key`, in ms. YAML null is read as 0.
     pub(crate) fn read_go_duration(&mut self, key: &str) -> Option<i64> {
-        self.take_value(key).map(|node| self.reader.decoder.borrow_mut().decode_go_duration(node))
+        self.take_value_of_key(key).map(|node| self.reader.decoder.borrow_mut().decode_go_duration(node))
     }
 
     /// Reads a Go `time.Duration`, in ms. Returns `None` unless it is positive.
@@ -261,7 +263,7 @@ impl<'n> MappingReader<'n> {
     }
 
     /// Reads a secret that is either inline under `key` or in the file that `file_key` names.
-    pub(crate) fn read_secret_source(&mut self, key: &str, file_key: &str) -> Option<Source> {
+    pub(crate) fn read_inline_or_file_secret(&mut self, key: &str, file_key: &str) -> Option<Source> {
         let inline = self.read_secret(key);
         let file = self.read_path(file_key);
         if inline.is_some() && file.is_some() {
@@ -270,10 +272,10 @@ impl<'n> MappingReader<'n> {
         inline.map(Source::Inline).or(file.map(Source::File))
     }
 
-    /// Reads a secret URL like [`MappingReader::read_secret_source`]. Validates an inline URL,
-    /// unless it is a template.
+    /// Reads a secret URL like [`MappingReader::read_inline_or_file_secret`]. Validates an inline
+    /// URL, unless it is a template.
     pub(crate) fn read_secret_url(&mut self, key: &str, file_key: &str) -> Option<Source> {
-        let source = self.read_secret_source(key, file_key);
+        let source = self.read_inline_or_file_secret(key, file_key);
         if let Some(Source::Inline(url)) = &source {
             match url.expose() {
                 MASK => self

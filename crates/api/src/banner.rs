@@ -49,7 +49,7 @@ impl Default for Notifications {
 impl Notifications {
     /// Activates or deactivates the banner `text` at `now_ms`. Does nothing if it is already in
     /// that state.
-    pub fn set_active(&self, text: &str, active: bool, now_ms: i64) {
+    pub fn set_banner_active(&self, text: &str, active: bool, now_ms: i64) {
         let mut list = self.list.lock();
         let position = list.iter().position(|n| n.text == text);
         let change = Notification { text: text.to_owned(), since_ms: now_ms, active };
@@ -71,18 +71,18 @@ impl Notifications {
     pub fn replace_banners_of_topic(&self, topic: &'static str, texts: Vec<String>, now_ms: i64) {
         let mut topics = self.topics.lock();
         for text in topics.get(topic).into_iter().flatten().chain(&texts) {
-            self.set_active(text, texts.contains(text), now_ms);
+            self.set_banner_active(text, texts.contains(text), now_ms);
         }
         topics.insert(topic, texts);
     }
 
     /// Returns the active notifications, oldest first.
-    pub fn list_active(&self) -> Vec<Notification> {
+    pub fn list_active_banners(&self) -> Vec<Notification> {
         self.list.lock().clone()
     }
 
     /// Ends all notification streams, for an orderly shutdown.
-    pub fn close_streams(&self) {
+    pub fn close_notification_streams(&self) {
         *self.changes.lock() = None;
     }
 
@@ -127,35 +127,39 @@ mod tests {
     #[test]
     fn active_notification_is_listed_once() {
         let notifications = Notifications::default();
-        notifications.set_active("a", true, 1);
-        notifications.set_active("a", true, 2);
-        notifications.set_active("b", true, 3);
-        notifications.set_active("c", false, 4);
+        notifications.set_banner_active("a", true, 1);
+        notifications.set_banner_active("a", true, 2);
+        notifications.set_banner_active("b", true, 3);
+        notifications.set_banner_active("c", false, 4);
 
         let texts = |notifications: &Notifications| {
-            notifications.list_active().iter().map(|n| (n.text.clone(), n.since_ms)).collect::<Vec<_>>()
+            notifications
+                .list_active_banners()
+                .iter()
+                .map(|n| (n.text.clone(), n.since_ms))
+                .collect::<Vec<_>>()
         };
         assert_eq!(texts(&notifications), [("a".into(), 1), ("b".into(), 3)]);
-        notifications.set_active("a", false, 5);
+        notifications.set_banner_active("a", false, 5);
         assert_eq!(texts(&notifications), [("b".into(), 3)]);
     }
 
     #[tokio::test]
     async fn streams_are_bounded_and_end_at_shutdown() {
         let notifications = Notifications::default();
-        notifications.set_active("a", true, 1);
+        notifications.set_banner_active("a", true, 1);
         let mut open: Vec<_> =
             std::iter::from_fn(|| notifications.subscribe_to_changes()).take(100).collect();
         assert_eq!(open.len(), MAX_SUBSCRIBERS);
         open.truncate(1);
         assert!(notifications.subscribe_to_changes().is_some());
 
-        notifications.set_active("b", true, 2);
+        notifications.set_banner_active("b", true, 2);
         let (list, receiver, _) = &mut open[0];
         assert_eq!(list.len(), 1);
         assert_eq!(receiver.recv().await.map(|n| n.text), Ok("b".into()));
 
-        notifications.close_streams();
+        notifications.close_notification_streams();
         assert_eq!(receiver.recv().await, Err(RecvError::Closed));
         assert!(notifications.subscribe_to_changes().is_none());
     }

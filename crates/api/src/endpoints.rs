@@ -126,13 +126,13 @@ pub(crate) struct RouteTable {
 
 impl RouteTable {
     /// Creates an empty table for endpoints under `prefix`.
-    pub(crate) fn with_prefix(prefix: &'static str) -> Self {
+    pub(crate) fn with_path_prefix(prefix: &'static str) -> Self {
         Self { prefix, scope: AccessScope::Node, endpoints: Vec::new(), router: Router::new() }
     }
 
     /// Sets the access scope of the endpoints added after this call. The default is
     /// [`AccessScope::Node`].
-    pub(crate) fn with_scope(self, scope: AccessScope) -> Self {
+    pub(crate) fn with_access_scope(self, scope: AccessScope) -> Self {
         Self { scope, ..self }
     }
 

@@ -62,7 +62,7 @@ pub use read_permits::ReadPermits;
 pub use recent_queries::RecentQueries;
 pub use rejections::Rejections;
 pub use router::forwarded::ForwardedRequestHandler;
-pub use router::{all_endpoints, build_router};
+pub use router::{all_http_endpoints, build_router};
 pub use state::{
     AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource, DashboardFile,
     DashboardSummary, ImportSpaceCheck, Namespaces, NotReadyReasonFn, PoolConfigFn, Readiness, ReadyState,

@@ -26,7 +26,7 @@ pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> 
 
     let lookback_ms = lookback.map(|ns| ns / 1_000_000);
     let origin = params.origin.clone();
-    let use_start_timestamps = params.start_timestamps_override()?;
+    let use_start_timestamps = params.parse_start_timestamps_header()?;
     let per_step = params.get("stats") == "all";
     Ok(Options {
         is_internal: false,
@@ -60,7 +60,7 @@ pub(crate) fn parse_selectors_with_error_style(
         if bare_errors { ApiError::bad_data(reason) } else { ApiError::invalid_parameter("match[]", reason) }
     };
     let mut selectors = Vec::new();
-    for text in params.selector_texts()? {
+    for text in params.match_param_values()? {
         let matchers = state.frontend.parse_selector(text).map_err(|error| match error {
             QueryError::Parse(reason) => to_api_error(reason),
             other => other.into(),

@@ -57,7 +57,7 @@ impl Params {
     /// Returns the parameters with which this process calls one of its own handlers on behalf of
     /// `tenant`, or of the operator with `None`. Fails if a request for that tenant would be rejected
     /// because of a [`TenancyConflict`].
-    pub(crate) fn for_direct_call(
+    pub(crate) fn for_in_process_handler_call(
         state: &ApiState,
         tenant: Option<&TenantId>,
         pairs: Vec<(String, String)>,
@@ -89,7 +89,7 @@ impl Params {
     }
 
     /// Returns all request parameters as name-value pairs, in their original order.
-    pub(crate) fn pairs(&self) -> &[(String, String)] {
+    pub(crate) fn name_value_pairs(&self) -> &[(String, String)] {
         &self.pairs
     }
 
@@ -104,7 +104,7 @@ impl Params {
     }
 
     /// Returns the values of `match[]`. Fails if there are too many.
-    pub(crate) fn selector_texts(&self) -> Result<Vec<&str>, ApiError> {
+    pub(crate) fn match_param_values(&self) -> Result<Vec<&str>, ApiError> {
         let texts: Vec<&str> = self.get_all("match[]").collect();
         if texts.len() > MAX_SELECTORS {
             let count = texts.len();
@@ -144,7 +144,7 @@ impl Params {
     }
 
     /// Parses a time parameter into ms. Returns `default` if it is absent.
-    pub(crate) fn parse_time_or(&self, name: &str, default: i64) -> Result<i64, ApiError> {
+    pub(crate) fn parse_time_or_default(&self, name: &str, default: i64) -> Result<i64, ApiError> {
         match self.get(name) {
             "" => Ok(default),
             text => parse_time(text).map_err(|error| {
@@ -160,9 +160,9 @@ impl Params {
 
     /// Parses `start` and `end` as an inclusive range. An absent bound is unlimited.
     pub(crate) fn parse_time_range(&self) -> Result<TimeRange, ApiError> {
-        let start = self.parse_time_or("start", i64::MIN)?;
-        let end = self.parse_time_or("end", i64::MAX)?;
-        Ok(TimeRange::closed(start, end))
+        let start = self.parse_time_or_default("start", i64::MIN)?;
+        let end = self.parse_time_or_default("end", i64::MAX)?;
+        Ok(TimeRange::from_inclusive_bounds(start, end))
     }
 
     /// Parses an optional duration parameter into nanoseconds.
@@ -174,7 +174,7 @@ impl Params {
     }
 
     /// Returns the request's override of the feature `use-start-timestamps`, if it has one.
-    pub(crate) fn start_timestamps_override(&self) -> Result<Option<bool>, ApiError> {
+    pub(crate) fn parse_start_timestamps_header(&self) -> Result<Option<bool>, ApiError> {
         match self.start_timestamps.as_deref().map(str::trim) {
             None | Some("") => Ok(None),
             Some(text) => parse_go_bool(text).map(Some).ok_or_else(|| {
@@ -206,7 +206,7 @@ impl FromRequest<Arc<ApiState>> for Params {
             path: parts.uri.path().to_owned(),
         };
 
-        let tenant = Some(request_tenant(&parts, state)?);
+        let tenant = Some(resolve_request_tenant(&parts, state)?);
         let start_timestamps = parts
             .headers
             .get(START_TIMESTAMPS_HEADER)
@@ -245,7 +245,7 @@ impl FromRequest<Arc<ApiState>> for Params {
         }
 
         if let Some(audited) = parts.extensions.get::<AuditedParams>() {
-            audited.record_params(&params.pairs);
+            audited.record_params_for_audit_log(&params.pairs);
         }
         Ok(params)
     }
@@ -257,7 +257,10 @@ const TENANT_HEADERS: [&str; 2] = ["x-scope-orgid", "thanos-tenant"];
 /// Returns the tenant that a request's headers name, or the default tenant if they name none. With
 /// tenancy off, it is always the anonymous tenant. An invalid name, two different names and a
 /// tenant that the user may not use are rejected, because the tenant must never be guessed.
-pub(crate) fn request_tenant(request: &http::request::Parts, state: &ApiState) -> Result<TenantId, ApiError> {
+pub(crate) fn resolve_request_tenant(
+    request: &http::request::Parts,
+    state: &ApiState,
+) -> Result<TenantId, ApiError> {
     let caller = request.extensions.get::<Caller>();
     reject_tenancy_conflict(request, caller, state)?;
     let default = &state.settings.default_tenant;
@@ -280,7 +283,7 @@ pub(crate) fn alerting_tenant(
     request: &http::request::Parts,
     state: &ApiState,
 ) -> Result<Option<TenantId>, ApiError> {
-    Ok(Some(request_tenant(request, state)?).filter(|_| !may_see_all_tenants(request, state)))
+    Ok(Some(resolve_request_tenant(request, state)?).filter(|_| !may_see_all_tenants(request, state)))
 }
 
 /// Returns the tenants whose entries the caller may see. `None` means all entries, including those
@@ -296,7 +299,7 @@ pub(crate) fn visible_tenants(
         let allowed = request.extensions.get::<Caller>().and_then(|caller| caller.tenants.as_deref());
         return Ok(allowed.map(<[TenantId]>::to_vec));
     }
-    let tenant = request_tenant(request, state)?;
+    let tenant = resolve_request_tenant(request, state)?;
     Ok(state.settings.tenancy_enabled.then(|| vec![tenant]))
 }
 

@@ -10,7 +10,7 @@ pub type NodeResponse = (String, Result<Vec<u8>, Failure>);
 /// Collects an encoded status list, such as the rejected writes, from each node of a cluster.
 pub trait PeerLists: Send + Sync {
     /// Returns the encoded status list of every node, including this one.
-    fn collect_from_all_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
+    fn collect_status_lists_from_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
 }
 
 /// Provides the HA settings and collects the HA pairs from the nodes of a cluster.
@@ -19,7 +19,7 @@ pub trait HaPeers: Send + Sync {
     fn ha_config(&self, tenant: &TenantId) -> HaConfig;
 
     /// Returns the output of [`export_ha_pairs`](crate::export_ha_pairs) from every node, including this one.
-    fn collect_pairs(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
+    fn collect_ha_pairs_from_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
 }
 
 /// Decodes the responses of the nodes. Returns them by node, and a warning for each node without a

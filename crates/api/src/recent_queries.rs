@@ -71,7 +71,7 @@ pub(crate) struct QueryCost {
 }
 
 impl QueryCost {
-    pub(crate) fn add_cost(&mut self, other: Self) {
+    pub(crate) fn add_query_cost(&mut self, other: Self) {
         self.count += other.count;
         self.failures += other.failures;
         self.total_microseconds += other.total_microseconds;
@@ -89,7 +89,11 @@ pub(crate) const RANKINGS: [(&str, Ranking); 3] = [
     ("mostTime", |cost| cost.total_microseconds),
 ];
 
-pub(crate) fn top_queries_by(costs: &Costs, ranking: Ranking, count: usize) -> Vec<(&QueryKey, &QueryCost)> {
+pub(crate) fn most_expensive_queries(
+    costs: &Costs,
+    ranking: Ranking,
+    count: usize,
+) -> Vec<(&QueryKey, &QueryCost)> {
     let mut entries: Vec<_> = costs.iter().collect();
     entries.sort_unstable_by_key(|(_, cost)| Reverse(ranking(cost)));
     entries.truncate(count);
@@ -119,11 +123,11 @@ impl RecentQueries {
         if costs.len() >= MAX_QUERIES_PER_WINDOW {
             let top_queries = RANKINGS
                 .iter()
-                .flat_map(|(_, ranking)| top_queries_by(costs, *ranking, MAX_QUERIES_PER_WINDOW / 5));
+                .flat_map(|(_, ranking)| most_expensive_queries(costs, *ranking, MAX_QUERIES_PER_WINDOW / 5));
             let kept: HashSet<QueryKey> = top_queries.map(|(key, _)| key.clone()).collect();
             costs.retain(|key, _| kept.contains(key));
         }
-        costs.entry(key).or_default().add_cost(cost);
+        costs.entry(key).or_default().add_query_cost(cost);
     }
 
     /// Encodes the query statistics of the current and the previous time window at the monotonic

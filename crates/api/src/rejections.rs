@@ -78,7 +78,7 @@ impl Default for Rejections {
 impl Rejections {
     /// Creates the list of rejected writes for a node that also shows the rejections of its
     /// `peers`.
-    pub fn with_peers(peers: Arc<dyn PeerLists>) -> Self {
+    pub fn with_peer_rejection_lists(peers: Arc<dyn PeerLists>) -> Self {
         Self { peers: Some(peers), ..Self::default() }
     }
 
@@ -93,7 +93,7 @@ impl Rejections {
     ) -> Option<u64> {
         let mut entries = self.entries.lock();
         if entries.len() >= MAX_ENTRIES && !entries.contains_key(cause) {
-            evict_rejection_entry(&mut entries);
+            evict_oldest_rejected_write(&mut entries);
         }
 
         let new_entry = || Entry { cause: cause.clone(), first_ms: now_ms, ..Entry::default() };
@@ -107,14 +107,14 @@ impl Rejections {
             entry.suppressed += 1;
             return None;
         }
-        let globally_suppressed = self.log_limiter.try_take_token()?;
+        let globally_suppressed = self.log_limiter.try_take_rate_limit_token()?;
         entry.logged_ms = Some(now_ms);
         Some(globally_suppressed + std::mem::take(&mut entry.suppressed))
     }
 
     /// Encodes this node's rejected writes and the out-of-order warnings of its `storage`, to be
     /// sent to another node.
-    pub fn export_rejections(&self, storage: &dyn StorageView) -> Result<Vec<u8>, Failure> {
+    pub fn encode_rejected_writes_for_peer(&self, storage: &dyn StorageView) -> Result<Vec<u8>, Failure> {
         let mut entries: Vec<Entry> = self.entries.lock().values().cloned().collect();
         entries.extend(storage.out_of_order_warnings().into_iter().map(|warning| Entry {
             cause: RejectionKey {
@@ -135,7 +135,7 @@ impl Rejections {
 
 /// Removes the oldest rejection entry of the tenant that has the most entries, so that one tenant
 /// cannot evict those of the others.
-fn evict_rejection_entry(entries: &mut HashMap<RejectionKey, Entry>) {
+fn evict_oldest_rejected_write(entries: &mut HashMap<RejectionKey, Entry>) {
     let mut counts: HashMap<&str, usize> = HashMap::new();
     for cause in entries.keys() {
         *counts.entry(&cause.tenant).or_default() += 1;

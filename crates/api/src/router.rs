@@ -42,23 +42,26 @@ pub fn build_router(state: ApiState) -> Router {
     let prefix = state.settings.route_prefix.clone();
     let state = Arc::new(state);
     let guard = admission::Guard { state: Arc::clone(&state), access_log: Arc::new(AccessLog::default()) };
-    guard.init_web_config_reporting();
+    guard.init_web_config_reload_reporting();
     tokio::spawn(region::silence_repair::run_silence_repair_loop(Arc::downgrade(&state)));
 
-    let gate = middleware::from_fn_with_state(Arc::clone(&state), layers::require_ready);
+    let gate = middleware::from_fn_with_state(Arc::clone(&state), layers::reject_requests_unless_ready);
     let served = readiness_gated_routes()
         .into_parts()
         .1
         .layer(gate.clone())
         .merge(ungated_routes().into_parts().1)
         .merge(ui::asset_router(&state));
-    let prefixed = if prefix.is_empty() { served } else { nest_under_prefix(&prefix, served) };
+    let prefixed = if prefix.is_empty() { served } else { nest_routes_under_prefix(&prefix, served) };
     // The gRPC routes are served without the route prefix, because a gRPC client cannot add one to
     // the path.
     prefixed
         .merge(grpc_routes().into_parts().1.layer(gate))
-        .fallback(redirect_or_not_found)
-        .layer(middleware::from_fn_with_state(Arc::clone(&state), region::frontend_handshake))
+        .fallback(redirect_to_clean_path_or_404)
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(&state),
+            region::validate_frontend_and_identify_cluster,
+        ))
         .layer(middleware::from_fn_with_state(guard, admission::admission_middleware))
         .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::apply_response_headers))
         .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::record_request_metrics))
@@ -67,7 +70,7 @@ pub fn build_router(state: ApiState) -> Router {
 
 /// Returns every endpoint of the HTTP interface, without the route prefix. The static assets of the
 /// web UI are not included.
-pub fn all_endpoints() -> Vec<Endpoint> {
+pub fn all_http_endpoints() -> Vec<Endpoint> {
     let mut endpoints = readiness_gated_routes().into_parts().0;
     endpoints.extend(ungated_routes().into_parts().0);
     endpoints
@@ -76,7 +79,7 @@ pub fn all_endpoints() -> Vec<Endpoint> {
 type Routes = Router<Arc<ApiState>>;
 
 /// Nests the `served` routes under the route prefix, and redirects the root path to that prefix.
-fn nest_under_prefix(prefix: &str, served: Routes) -> Routes {
+fn nest_routes_under_prefix(prefix: &str, served: Routes) -> Routes {
     let target = format!("{prefix}/");
     let home = async move |State(state): State<Arc<ApiState>>| ui::redirect_to_page(&state, "graph", None);
     let redirect = async move || Redirect::to(&target);
@@ -84,14 +87,14 @@ fn nest_under_prefix(prefix: &str, served: Routes) -> Routes {
 }
 
 async fn serve_openapi_yaml(State(state): State<Arc<ApiState>>) -> Response {
-    let text = render_openapi(&all_endpoints(), &state.build.isobar_version);
+    let text = render_openapi(&all_http_endpoints(), &state.build.isobar_version);
     let headers = [(header::CONTENT_TYPE, "application/yaml; charset=utf-8")];
     (StatusCode::OK, headers, text).into_response()
 }
 
 /// Redirects a path with doubled or trailing slashes, as Prometheus does. Serving it directly would bypass the rules of a proxy
 /// that match paths.
-async fn redirect_or_not_found(State(state): State<Arc<ApiState>>, request: Parts) -> Response {
+async fn redirect_to_clean_path_or_404(State(state): State<Arc<ApiState>>, request: Parts) -> Response {
     let path = request.uri.path();
     let clean: String =
         path.split('/').filter(|part| !part.is_empty()).flat_map(|part| ["/", part]).collect();
@@ -129,7 +132,7 @@ where
 
 /// Returns the routes that respond with 503 during startup and shutdown.
 fn readiness_gated_routes() -> RouteTable {
-    let table = cardinality::add_cardinality_routes(add_query_routes(RouteTable::with_prefix("")));
+    let table = cardinality::add_cardinality_routes(add_query_routes(RouteTable::with_path_prefix("")));
     let table = import::add_import_routes(add_write_routes(table));
     let table = ui::add_ui_routes(add_status_routes(table));
     let table = add_rule_and_alert_routes(table);
@@ -138,7 +141,7 @@ fn readiness_gated_routes() -> RouteTable {
 
 fn add_query_routes(table: RouteTable) -> RouteTable {
     table
-        .with_scope(AccessScope::TenantRead)
+        .with_access_scope(AccessScope::TenantRead)
         .add_route(
             "/api/v1/query",
             GET_OR_POST,
@@ -257,7 +260,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
             OWN_REGION_ONLY,
             ResponseMedia::Protobuf,
             "Remote read: raw samples, or a stream of chunks",
-            post(remote_read::remote_read),
+            post(remote_read::serve_remote_read),
         )
         .add_route(
             "/federate",
@@ -271,7 +274,7 @@ fn add_query_routes(table: RouteTable) -> RouteTable {
 
 fn add_write_routes(table: RouteTable) -> RouteTable {
     table
-        .with_scope(AccessScope::TenantWrite)
+        .with_access_scope(AccessScope::TenantWrite)
         .add_route_with_status(
             204,
             "/api/v1/write",
@@ -325,12 +328,12 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
         )
 }
 
-/// Returns the OTLP gRPC route. It is not part of [`all_endpoints`], which lists only plain HTTP
+/// Returns the OTLP gRPC route. It is not part of [`all_http_endpoints`], which lists only plain HTTP
 /// endpoints.
 fn grpc_routes() -> RouteTable {
     let summary = "OTLP metrics receiver over gRPC";
-    let handler = post(otlp::grpc::export_metrics);
-    RouteTable::with_prefix("").with_scope(AccessScope::TenantWrite).add_route(
+    let handler = post(otlp::grpc::receive_otlp_grpc_metrics);
+    RouteTable::with_path_prefix("").with_access_scope(AccessScope::TenantWrite).add_route(
         OTLP_GRPC_PATH,
         POST,
         NO_PARAMETERS,
@@ -342,7 +345,7 @@ fn grpc_routes() -> RouteTable {
 
 fn add_status_routes(table: RouteTable) -> RouteTable {
     table
-        .with_scope(AccessScope::TenantAdmin)
+        .with_access_scope(AccessScope::TenantAdmin)
         .add_route(
             "/api/v1/targets",
             GET,
@@ -407,7 +410,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             "This table as an OpenAPI document",
             get(serve_openapi_yaml),
         )
-        .with_scope(AccessScope::Node)
+        .with_access_scope(AccessScope::Node)
         .add_route(
             "/api/v1/status/config",
             GET,
@@ -416,7 +419,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             "The active configuration, with secrets masked",
             get(status::get_config),
         )
-        .with_scope(AccessScope::TenantAdmin)
+        .with_access_scope(AccessScope::TenantAdmin)
         .add_route(
             "/api/v1/status/runtimeinfo",
             GET,
@@ -433,7 +436,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             "Versions",
             get(status::get_build_info),
         )
-        .with_scope(AccessScope::Node)
+        .with_access_scope(AccessScope::Node)
         .add_route(
             "/api/v1/federation/status",
             GET,
@@ -458,7 +461,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             "Configured settings that have no effect in this version",
             get(status::list_inactive_settings),
         )
-        .with_scope(AccessScope::TenantAdmin)
+        .with_access_scope(AccessScope::TenantAdmin)
         .add_route(
             "/api/v1/status/tsdb",
             GET,
@@ -505,7 +508,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             NO_PARAMETERS,
             ResponseMedia::Json,
             "The node's own metrics as JSON: always empty, see /metrics",
-            get(unimplemented::serve_empty_list),
+            get(unimplemented::serve_empty_json_list),
         )
         .add_route(
             "/api/v1/status/active_queries",
@@ -567,7 +570,7 @@ fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
 
 fn add_admin_routes(table: RouteTable) -> RouteTable {
     table
-        .with_scope(AccessScope::TenantAdmin)
+        .with_access_scope(AccessScope::TenantAdmin)
         .add_route_with_status(
             204,
             "/api/v1/admin/tsdb/delete_series",
@@ -577,7 +580,7 @@ fn add_admin_routes(table: RouteTable) -> RouteTable {
             "Deletes samples (--web.enable-admin-api)",
             route_post_or_put(admin::delete_series),
         )
-        .with_scope(AccessScope::Node)
+        .with_access_scope(AccessScope::Node)
         .add_route_with_status(
             204,
             "/api/v1/admin/tsdb/clean_tombstones",
@@ -602,7 +605,7 @@ fn add_admin_routes(table: RouteTable) -> RouteTable {
 /// `--web.enable-admin-api`.
 fn add_cluster_routes(table: RouteTable) -> RouteTable {
     table
-        .with_scope(AccessScope::Node)
+        .with_access_scope(AccessScope::Node)
         .add_route(
             "/api/v1/cluster/status",
             GET,
@@ -687,8 +690,8 @@ fn add_cluster_routes(table: RouteTable) -> RouteTable {
 
 /// Returns the routes that are also served during startup and shutdown.
 fn ungated_routes() -> RouteTable {
-    let table = add_cluster_routes(RouteTable::with_prefix(""))
-        .with_scope(AccessScope::TenantRead)
+    let table = add_cluster_routes(RouteTable::with_path_prefix(""))
+        .with_access_scope(AccessScope::TenantRead)
         .add_route(
             "/api/v1/status/walreplay",
             GET,
@@ -729,7 +732,7 @@ fn ungated_routes() -> RouteTable {
             "Readiness check",
             get(management::readiness_check),
         )
-        .with_scope(AccessScope::Node)
+        .with_access_scope(AccessScope::Node)
         .add_route(
             "/-/reload",
             POST_OR_PUT,
@@ -754,7 +757,7 @@ fn ungated_routes() -> RouteTable {
             "The node's own metrics",
             get(management::serve_own_metrics),
         )
-        .with_scope(AccessScope::TenantRead)
+        .with_access_scope(AccessScope::TenantRead)
         .add_route(
             "/version",
             GET,
@@ -763,16 +766,16 @@ fn ungated_routes() -> RouteTable {
             "Version information, without the response envelope",
             get(management::get_version),
         )
-        .with_scope(AccessScope::Node)
+        .with_access_scope(AccessScope::Node)
         .add_route(
             "/debug/{*path}",
             GET,
             PROFILE,
             ResponseMedia::Protobuf,
             "Profiles: not collected yet, pprof profiles are empty",
-            get(unimplemented::serve_empty_profile),
+            get(unimplemented::serve_empty_pprof_profile),
         )
-        .with_scope(AccessScope::TenantRead)
+        .with_access_scope(AccessScope::TenantRead)
         .add_route(
             "/",
             GET,
@@ -790,6 +793,6 @@ fn ungated_routes() -> RouteTable {
             get(ui::redirect_to_home),
         );
     ui::PAGES.iter().fold(table, |table, (path, summary)| {
-        table.add_route(path, GET, NO_PARAMETERS, ResponseMedia::Html, summary, get(ui::serve_document))
+        table.add_route(path, GET, NO_PARAMETERS, ResponseMedia::Html, summary, get(ui::serve_web_ui_html))
     })
 }

@@ -67,7 +67,7 @@ pub struct RecoverRequest {
 pub type RecoverFn =
     Arc<dyn Fn(RecoverRequest) -> BoxFuture<'static, Result<Vec<String>, model::Failure>> + Send + Sync>;
 
-/// The state that all handlers share.
+/// The state that all HTTP handlers share.
 #[derive(Clone)]
 pub struct ApiState {
     /// Evaluates queries, across all regions if any are configured.
@@ -311,7 +311,7 @@ impl Readiness {
     }
 
     /// Sets the lifecycle state of the node.
-    pub fn set_state(&self, state: ReadyState) {
+    pub fn set_lifecycle_state(&self, state: ReadyState) {
         let number = match state {
             ReadyState::NotReady => 0,
             ReadyState::Ready => 1,
@@ -321,7 +321,7 @@ impl Readiness {
     }
 
     /// Returns the lifecycle state of the node.
-    pub fn state(&self) -> ReadyState {
+    pub fn lifecycle_state(&self) -> ReadyState {
         match self.0.load(Ordering::Acquire) {
             0 => ReadyState::NotReady,
             1 => ReadyState::Ready,

@@ -36,7 +36,7 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    pub(crate) async fn read_from_repository(repository: &Repository) -> Result<Self, Failure> {
+    pub(crate) async fn read_backup_catalog(repository: &Repository) -> Result<Self, Failure> {
         for _ in 0..LIST_ATTEMPTS {
             if let Some(mut catalog) = Self::try_read_manifests(repository).await? {
                 catalog.sort_oldest_first();

@@ -29,7 +29,7 @@ pub struct S3Config {
     pub prefix: String,
     /// The S3 server, as `HOST` or `HOST:PORT`.
     pub endpoint: Option<String>,
-    /// The region to sign requests for.
+    /// The AWS region that S3 requests are signed for.
     pub region: Option<String>,
     /// Whether to use HTTP instead of HTTPS.
     pub insecure: bool,
@@ -109,7 +109,7 @@ impl fmt::Display for Destination {
 
 impl Destination {
     /// Returns a string that identifies the destination and does not depend on its credentials.
-    pub fn stable_identifier(&self) -> String {
+    pub fn credential_independent_id(&self) -> String {
         match self {
             Self::S3(s3) => format!("{self} at {}", s3.endpoint.as_deref().unwrap_or("the default endpoint")),
             Self::Directory(_) => self.to_string(),
@@ -119,7 +119,11 @@ impl Destination {
     /// Combines a URL, the destination from a configuration file, and the `AWS_*` variables in
     /// `env`. At least one of `url` and `configured` is required. An `s3://` URL overrides the
     /// configured bucket and prefix.
-    pub fn resolve(url: Option<&str>, configured: Option<Self>, env: EnvLookup<'_>) -> Result<Self, String> {
+    pub fn from_url_config_and_env(
+        url: Option<&str>,
+        configured: Option<Self>,
+        env: EnvLookup<'_>,
+    ) -> Result<Self, String> {
         let with_url = |location: &str, config: S3Config| {
             let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
             Self::S3(Box::new(S3Config { bucket: bucket.to_owned(), prefix: prefix.to_owned(), ..config }))
@@ -143,7 +147,7 @@ impl Destination {
             {
                 return Err("the name of the bucket is missing or invalid".to_owned());
             }
-            s3.read_environment(env)?;
+            s3.read_aws_env_variables(env)?;
         }
         Ok(destination)
     }

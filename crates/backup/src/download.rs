@@ -13,11 +13,11 @@ use crate::catalog::Catalog;
 use crate::manifest::{Content, GroupManifest, Manifest, day_file_part_size, manifest_key};
 use crate::marker::{Activity, Marker};
 use crate::repository::StoredManifest;
-use crate::verify::is_intact_piece;
+use crate::verify::is_intact_snapshot_piece;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
 /// The maximum number of attempts to open the newest backup, which may be pruned before the restore
-/// has written its marker.
+/// has written the marker object that protects it.
 const OPEN_ATTEMPTS: usize = 5;
 
 /// The options of a restore.
@@ -48,9 +48,10 @@ pub async fn restore_backup(
             Some(name) => name.to_owned(),
             None => find_newest_backup(repository).await?,
         };
-        // A failure to write the marker is not fatal, because a restore must work with read-only
-        // credentials.
-        let marker = Marker::create_and_keep_renewed(repository, &Activity::Restore(name.clone()), &[]).await;
+        // A failure to write the marker object, which protects the backup from pruning, is not
+        // fatal: a restore must work with read-only credentials.
+        let marker =
+            Marker::create_auto_renewed_marker(repository, &Activity::Restore(name.clone()), &[]).await;
         if let Err(failure) = &marker {
             tracing::warn!(error = %failure, "the backup is not protected from pruning during this restore");
         }
@@ -76,7 +77,7 @@ pub async fn restore_backup(
 }
 
 async fn find_newest_backup(repository: &Repository) -> Result<String, Failure> {
-    let mut catalog = Catalog::read_from_repository(repository).await?;
+    let mut catalog = Catalog::read_backup_catalog(repository).await?;
     catalog.log_corrupt_manifests();
     let Some(newest) = catalog.backups.pop().map(|entry| entry.name) else {
         return Err(Failure::invalid(format!("{} holds no complete backup", repository.name)));
@@ -100,7 +101,7 @@ struct Download<'a, 'p> {
 impl Download<'_, '_> {
     async fn restore_if_manifest_exists(&mut self, dir: &Path) -> Result<bool, Failure> {
         match self.repository.read_manifest(&self.progress.name).await? {
-            StoredManifest::Intact(manifest) => self.restore_groups(&manifest, dir).await.map(|()| true),
+            StoredManifest::Intact(manifest) => self.restore_raft_groups(&manifest, dir).await.map(|()| true),
             StoredManifest::Corrupt { reason, .. } => Err(self.invalid_manifest_error(&reason)),
             StoredManifest::Foreign | StoredManifest::Missing => Ok(false),
         }
@@ -110,40 +111,46 @@ impl Download<'_, '_> {
         self.repository.operation_error("decode", &manifest_key(&self.progress.name), &reason)
     }
 
-    async fn restore_groups(&mut self, manifest: &Manifest, dir: &Path) -> Result<(), Failure> {
+    async fn restore_raft_groups(&mut self, manifest: &Manifest, dir: &Path) -> Result<(), Failure> {
         let dir = RestoreDir::open(dir)?;
         let RestoreOptions { part, mode, .. } = self.options;
         let mut groups: Vec<&GroupManifest> = manifest.groups.iter().collect();
         groups.retain(|group| {
-            Subject::from_group_number(group.group).is_none_or(|subject| part.includes_group(subject))
+            Subject::from_raft_group_number(group.group).is_none_or(|subject| part.holds_raft_group(subject))
         });
 
         self.progress.groups.1 = groups.len();
         for group in groups {
-            self.download_group(group, &dir).await?;
+            self.download_raft_group_backup(group, &dir).await?;
         }
-        Ok(dir.finish(part, mode)?)
+        Ok(dir.finish_restore(part, mode)?)
     }
 
-    async fn download_group(&mut self, manifest: &GroupManifest, dir: &RestoreDir) -> Result<(), Failure> {
+    async fn download_raft_group_backup(
+        &mut self,
+        manifest: &GroupManifest,
+        dir: &RestoreDir,
+    ) -> Result<(), Failure> {
         let invalid = || self.invalid_manifest_error(&format!("group {} is invalid", manifest.group));
-        let subject = Subject::from_group_number(manifest.group).ok_or_else(invalid)?;
+        let subject = Subject::from_raft_group_number(manifest.group).ok_or_else(invalid)?;
         let begin = BASE64_STANDARD.decode(&manifest.begin).map_err(|_| invalid())?;
         let end = BASE64_STANDARD.decode(&manifest.end).map_err(|_| invalid())?;
 
-        let mut incoming = dir.open_incoming_state(subject)?;
-        incoming.restart_transfer()?;
-        incoming.receive_piece(&begin)?;
-        let corrupt = self.download_objects(manifest, &mut incoming).await?;
+        let mut incoming = dir.open_download_staging_area(subject)?;
+        incoming.restart_snapshot_transfer()?;
+        incoming.receive_snapshot_piece(&begin)?;
+        let corrupt = self.download_backup_objects(manifest, &mut incoming).await?;
 
         if corrupt.is_empty() {
-            incoming.receive_piece(&end)?;
+            incoming.receive_snapshot_piece(&end)?;
         } else {
             let is_lost = |position: &usize| {
                 corrupt.contains(&Content::Records(manifest.group, manifest.records[*position].0))
             };
             let lost_pieces: BTreeSet<usize> = (0..manifest.records.len()).filter(is_lost).collect();
-            let Some(skipped) = incoming.finish_with_losses(&lost_pieces, manifest.days.len())? else {
+            let Some(skipped) =
+                incoming.finish_incomplete_snapshot_transfer(&lost_pieces, manifest.days.len())?
+            else {
                 let reason = "a corrupt object holds state that cannot be skipped; select another backup with --backup";
                 return Err(self.repository.operation_error(
                     "restore",
@@ -162,15 +169,17 @@ impl Download<'_, '_> {
 
     /// Downloads the objects of a Raft group and stages them in `incoming`. Returns the corrupt or
     /// missing day files and record pieces that were skipped.
-    async fn download_objects(
+    async fn download_backup_objects(
         &mut self,
         manifest: &GroupManifest,
         incoming: &mut IncomingState,
     ) -> Result<HashSet<Content>, Failure> {
         let mut objects = Vec::new();
-        for content in manifest.referenced_contents() {
+        for content in manifest.day_files_and_snapshot_records() {
             if !matches!(content, Content::DayFile(_, id) if incoming.has_complete_day_file(id)) {
-                objects.extend(content.object_keys().into_iter().map(|(key, offset)| (content, key, offset)));
+                objects.extend(
+                    content.object_keys_and_offsets().into_iter().map(|(key, offset)| (content, key, offset)),
+                );
             }
         }
 
@@ -182,7 +191,9 @@ impl Download<'_, '_> {
         let mut corrupt = HashSet::new();
         while let Some((content, offset, bytes)) = objects.next().await {
             let bytes = bytes?.unwrap_or_default();
-            if !corrupt.contains(&content) && !stage_object_if_intact(incoming, content, offset, &bytes)? {
+            if !corrupt.contains(&content)
+                && !stage_backup_object_if_intact(incoming, content, offset, &bytes)?
+            {
                 self.skip_corrupt_object_or_fail(content).await?;
                 corrupt.insert(content);
             }
@@ -210,18 +221,18 @@ impl Download<'_, '_> {
     }
 }
 
-fn stage_object_if_intact(
+fn stage_backup_object_if_intact(
     incoming: &mut IncomingState,
     content: Content,
     offset: u64,
     bytes: &[u8],
 ) -> Result<bool, StorageError> {
     match content {
-        Content::Records(_, hash) if is_intact_piece(bytes, hash) => {
-            incoming.receive_piece(bytes).map(|_| true)
+        Content::Records(_, hash) if is_intact_snapshot_piece(bytes, hash) => {
+            incoming.receive_snapshot_piece(bytes).map(|_| true)
         }
         Content::DayFile(_, id) if bytes.len() as u64 == day_file_part_size(id, offset) => {
-            match incoming.receive_file_bytes(id, offset, bytes) {
+            match incoming.receive_day_file_bytes(id, offset, bytes) {
                 Err(StorageError::Corrupt { .. }) => Ok(false),
                 staged => staged.map(|()| true),
             }

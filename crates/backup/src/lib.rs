@@ -35,7 +35,7 @@ pub use destination::{ChecksumAlgorithm, Destination, Encryption, S3Config};
 pub use download::{RestoreOptions, restore_backup};
 pub use repository::Repository;
 pub use schedule::{BackupSchedule, BackupScheduler, LoadDestination};
-pub use upload::{CompleteBackup, back_up};
+pub use upload::{CompleteBackup, create_backup};
 
 /// The maximum number of concurrent requests to the object storage.
 const CONCURRENCY: usize = 4;
@@ -50,7 +50,7 @@ pub struct BackupProgress {
     /// The number of transferred day files, and the total number of day files in the completed
     /// groups.
     pub day_files: (usize, usize),
-    /// The number of bytes transferred.
+    /// The number of bytes that the backup or restore has transferred.
     pub bytes: u64,
     /// The number of bytes that a backup has read back and found intact.
     pub verified_bytes: u64,

@@ -52,8 +52,8 @@ pub(crate) struct Header {
     /// existed when this backup began.
     #[serde(default)]
     pub(crate) unnumbered_predecessors: Vec<String>,
-    /// The position in the range of object hashes at which the next backup resumes verifying
-    /// objects.
+    /// The position in the range of object hashes at which the next backup resumes verifying the
+    /// repository's stored objects.
     #[serde(default)]
     pub(crate) verify_position: u32,
 }
@@ -66,16 +66,16 @@ pub(crate) enum ManifestError {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupManifest {
     pub(crate) group: u64,
-    /// The first piece of the group's snapshot stream, in base64.
+    /// The first message of the Raft group's snapshot stream, in base64.
     pub(crate) begin: String,
-    /// The hashes of the snapshot pieces that hold database records, in stream order.
+    /// The hashes of the snapshot stream's messages that hold database records, in stream order.
     pub(crate) records: Vec<PieceName>,
-    /// The last piece of the group's snapshot stream, in base64.
+    /// The last message of the Raft group's snapshot stream, in base64.
     pub(crate) end: String,
     pub(crate) days: Vec<DayName>,
 }
 
-/// The hash of a snapshot piece that holds database records, serialized in hexadecimal.
+/// The hash of a snapshot stream message that holds database records, serialized in hexadecimal.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct PieceName(pub(crate) u128);
@@ -138,7 +138,7 @@ pub(crate) fn backup_name_from_key(key: &str) -> Option<&str> {
     key.strip_prefix("backups/")?.strip_suffix(".json").filter(|name| !name.contains('/'))
 }
 
-pub(crate) fn record_piece_key(group: u64, hash: u128) -> String {
+pub(crate) fn snapshot_records_object_key(group: u64, hash: u128) -> String {
     format!("{GROUPS}/{group}/records/{hash:032x}")
 }
 
@@ -154,8 +154,8 @@ pub(crate) fn day_file_part_size(id: FileId, offset: u64) -> u64 {
     PART_BYTES.min(id.size - offset)
 }
 
-/// A unit of backed-up data that one hash identifies: a snapshot piece with database records, or a
-/// day file. Each variant also has the number of its Raft group.
+/// A unit of backed-up data that one hash identifies: a snapshot stream message with database
+/// records, or a day file. Each variant also has the number of its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Content {
     Records(u64, u128),
@@ -163,7 +163,7 @@ pub(crate) enum Content {
 }
 
 impl Content {
-    pub(crate) fn raft_group(self) -> u64 {
+    pub(crate) fn raft_group_id(self) -> u64 {
         let (Self::Records(group, _) | Self::DayFile(group, _)) = self;
         group
     }
@@ -173,20 +173,21 @@ impl Content {
         hash
     }
 
-    /// Returns the key and byte offset of each object that stores this day file or record piece.
-    pub(crate) fn object_keys(self) -> Vec<(String, u64)> {
+    /// Returns the key and byte offset of each repository object that stores this day file or these
+    /// snapshot records.
+    pub(crate) fn object_keys_and_offsets(self) -> Vec<(String, u64)> {
         match self {
-            Self::Records(group, hash) => vec![(record_piece_key(group, hash), 0)],
+            Self::Records(group, hash) => vec![(snapshot_records_object_key(group, hash), 0)],
             Self::DayFile(group, id) => day_file_part_offsets(id)
                 .map(|offset| (day_file_part_key(group, id, offset), offset))
                 .collect(),
         }
     }
 
-    /// Returns the offset of the first object of this day file or record piece that is missing from
-    /// the listing `stored` or has the wrong size.
-    pub(crate) fn first_missing_offset(self, stored: &BTreeMap<String, ObjectInfo>) -> Option<u64> {
-        self.object_keys().into_iter().find_map(|(key, offset)| {
+    /// Returns the byte offset of the first repository object of this day file or these snapshot
+    /// records that is missing from the listing `stored` or has the wrong size.
+    pub(crate) fn first_missing_object_offset(self, stored: &BTreeMap<String, ObjectInfo>) -> Option<u64> {
+        self.object_keys_and_offsets().into_iter().find_map(|(key, offset)| {
             let size = stored.get(&key).map_or(0, |object| object.size);
             let is_missing = match self {
                 Self::Records(..) => size == 0,
@@ -197,14 +198,14 @@ impl Content {
     }
 
     pub(crate) fn is_completely_stored(self, stored: &BTreeMap<String, ObjectInfo>) -> bool {
-        self.first_missing_offset(stored).is_none()
+        self.first_missing_object_offset(stored).is_none()
     }
 }
 
 impl fmt::Display for Content {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Records(group, hash) => f.write_str(&record_piece_key(group, hash)),
+            Self::Records(group, hash) => f.write_str(&snapshot_records_object_key(group, hash)),
             Self::DayFile(group, id) if id.size <= PART_BYTES => {
                 f.write_str(&day_file_part_key(group, id, 0))
             }
@@ -213,7 +214,8 @@ impl fmt::Display for Content {
     }
 }
 
-/// The type of an object below `groups/`.
+/// The type of an object below `groups/` in the backup repository: snapshot records, or a byte
+/// range of a day file.
 pub(crate) enum ObjectKind {
     Records(u128),
     Part(FileId, u64),
@@ -226,7 +228,7 @@ impl ObjectKind {
     }
 
     /// Parses an object key. Returns `None` for an object that was not written by a backup.
-    pub(crate) fn from_key(key: &str) -> Option<Self> {
+    pub(crate) fn from_object_key(key: &str) -> Option<Self> {
         match key.split('/').collect::<Vec<_>>()[..] {
             [GROUPS, _, "records", hash] if hash.len() == 32 => {
                 u128::from_str_radix(hash, 16).ok().map(Self::Records)
@@ -241,8 +243,8 @@ impl ObjectKind {
 }
 
 impl GroupManifest {
-    /// Returns the day files of the Raft group, followed by its record pieces in order.
-    pub(crate) fn referenced_contents(&self) -> Vec<Content> {
+    /// Returns the day files of the Raft group, followed by its snapshot records in stream order.
+    pub(crate) fn day_files_and_snapshot_records(&self) -> Vec<Content> {
         let days = self.days.iter().map(|day| Content::DayFile(self.group, day.0));
         days.chain(self.records.iter().map(|piece| Content::Records(self.group, piece.0))).collect()
     }
@@ -253,8 +255,8 @@ impl Manifest {
         Self { version: VERSION, checksum: String::new(), header, groups: Vec::new() }
     }
 
-    pub(crate) fn referenced_contents(&self) -> Vec<Content> {
-        self.groups.iter().flat_map(GroupManifest::referenced_contents).collect()
+    pub(crate) fn day_files_and_snapshot_records(&self) -> Vec<Content> {
+        self.groups.iter().flat_map(GroupManifest::day_files_and_snapshot_records).collect()
     }
 
     pub(crate) fn encode(mut self) -> serde_json::Result<Vec<u8>> {

@@ -24,8 +24,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a marker may go without renewal before it looks expired and its process is suspected to
 /// have died.
 pub(crate) const MARKER_EXPIRY: Duration = Duration::from_secs(900);
-/// A process is considered dead if its marker is not renewed for this long after the expiry note
-/// was written.
+/// A backup, restore or prune process is considered dead if its marker object is not renewed for
+/// this long after the marker was recorded as expired (by an expiry note).
 pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(180);
 const NOTE_SUFFIX: &str = ".expired";
 /// The key of a probe object whose modification time reveals the current time of the storage's
@@ -77,7 +77,7 @@ pub(crate) struct Marker {
 }
 
 impl Marker {
-    pub(crate) async fn create_and_keep_renewed(
+    pub(crate) async fn create_auto_renewed_marker(
         repository: &Repository,
         activity: &Activity,
         lines: &[String],
@@ -97,7 +97,7 @@ impl Marker {
     }
 
     /// Lists the marker keys and activities of the other running processes.
-    pub(crate) async fn list_other_markers(&self) -> Result<Vec<(String, Activity)>, Failure> {
+    pub(crate) async fn list_markers_of_other_processes(&self) -> Result<Vec<(String, Activity)>, Failure> {
         list_running_markers(&self.repository, &self.key).await
     }
 
@@ -140,15 +140,15 @@ pub(crate) async fn list_running_markers(
         let Some(activity) = Activity::from_marker_key(key) else { continue };
         let looks_expired = recent_ms.is_some_and(|recent_ms| is_expired_at(object, recent_ms));
         if looks_expired && is_marker_abandoned(repository, key, object, &objects).await? {
-            delete_or_warn(repository, key).await;
+            delete_object_or_warn(repository, key).await;
         } else {
-            current_notes.push(expiry_note_key(key, object));
+            current_notes.push(marker_expiry_note_key(key, object));
             running.push((key.clone(), activity));
         }
     }
 
     for key in objects.keys().filter(|key| key.ends_with(NOTE_SUFFIX) && !current_notes.contains(key)) {
-        delete_or_warn(repository, key).await;
+        delete_object_or_warn(repository, key).await;
     }
     Ok(running)
 }
@@ -161,7 +161,7 @@ fn is_expired_at(marker: &ObjectInfo, time_ms: i64) -> bool {
 
 /// Returns the key of the object that records that a marker looks expired (its expiry note). The
 /// key includes the marker's modification time, so that a renewal invalidates the note.
-fn expiry_note_key(key: &str, marker: &ObjectInfo) -> String {
+fn marker_expiry_note_key(key: &str, marker: &ObjectInfo) -> String {
     format!("{key}.{}{NOTE_SUFFIX}", marker.modified_ms)
 }
 
@@ -173,13 +173,14 @@ async fn is_marker_abandoned(
     marker: &ObjectInfo,
     listed: &BTreeMap<String, ObjectInfo>,
 ) -> Result<bool, Failure> {
-    let note_key = expiry_note_key(key, marker);
+    let note_key = marker_expiry_note_key(key, marker);
     if let Some(note) = listed.get(&note_key).filter(|note| is_expired_at(marker, note.modified_ms)) {
-        // Read the storage's current time from a newly written probe object, because the clock may
-        // have been set back between an older object and the expiry note.
+        // Read the object storage's current time from a newly written probe object, because its
+        // clock may have been set back between the writes of an older object and of the note that
+        // records the marker's expiry.
         repository.put_object(CLOCK_PROBE, b"\n".to_vec()).await?;
         let current = repository.list_objects(BACKUPS).await?;
-        delete_or_warn(repository, CLOCK_PROBE).await;
+        delete_object_or_warn(repository, CLOCK_PROBE).await;
 
         let is_renewed = current.get(key).is_some_and(|current| current.modified_ms != marker.modified_ms);
         // Another process may have deleted the clock probe object, in which case the current time
@@ -198,9 +199,9 @@ async fn is_marker_abandoned(
     Ok(false)
 }
 
-/// Deletes an obsolete object, and only logs a failure, since the next run finds the object
-/// obsolete again.
-async fn delete_or_warn(repository: &Repository, key: &str) {
+/// Deletes an obsolete object from the backup repository. A failure is only logged, since the next
+/// run finds the object obsolete again.
+async fn delete_object_or_warn(repository: &Repository, key: &str) {
     if let Err(failure) = repository.delete_object(key).await {
         tracing::warn!(error = %failure, "ignoring an obsolete object");
     }

@@ -25,10 +25,10 @@ impl Repository {
     pub async fn prune_backups(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
         let deleted = if keep == 0 { Vec::new() } else { self.delete_old_manifests(latest, keep).await? };
 
-        let (backups, unused) = self.find_unused_objects().await?;
+        let (backups, unused) = self.find_unreferenced_backup_objects().await?;
         if !unused.is_empty() {
-            let marker = Marker::create_and_keep_renewed(self, &Activity::Prune, &unused).await?;
-            let result = self.delete_unused_objects(&marker, &backups, &unused).await;
+            let marker = Marker::create_auto_renewed_marker(self, &Activity::Prune, &unused).await?;
+            let result = self.delete_unreferenced_backup_objects(&marker, &backups, &unused).await;
             marker.delete_marker().await;
             result?;
         }
@@ -36,7 +36,7 @@ impl Repository {
     }
 
     async fn delete_old_manifests(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
-        let backups = Catalog::read_from_repository(self).await?.backups;
+        let backups = Catalog::read_backup_catalog(self).await?.backups;
         // If the backup `latest` is missing, a newer backup has already pruned it.
         let Some(position) = backups.iter().position(|entry| entry.name == latest) else {
             return Ok(Vec::new());
@@ -74,14 +74,14 @@ impl Repository {
     }
 
     /// Returns the names of the backups, and the keys of the objects that none of them references.
-    async fn find_unused_objects(&self) -> Result<(HashSet<String>, Vec<String>), Failure> {
+    async fn find_unreferenced_backup_objects(&self) -> Result<(HashSet<String>, Vec<String>), Failure> {
         let mut backups = HashSet::new();
         let mut used = HashSet::new();
         for name in self.list_manifest_names().await? {
             match self.read_manifest(&name).await? {
-                StoredManifest::Intact(manifest) => {
-                    used.extend(manifest.referenced_contents().iter().map(|content| content.content_hash()))
-                }
+                StoredManifest::Intact(manifest) => used.extend(
+                    manifest.day_files_and_snapshot_records().iter().map(|content| content.content_hash()),
+                ),
                 // A corrupt manifest may reference any object. The read may also have been faulty,
                 // or an intact earlier version may exist.
                 StoredManifest::Corrupt { reason, .. } => {
@@ -100,12 +100,12 @@ impl Repository {
 
         let mut unused: Vec<String> = self.list_objects(GROUPS).await?.into_keys().collect();
         unused.retain(|key| {
-            ObjectKind::from_key(key).is_some_and(|object| !used.contains(&object.content_hash()))
+            ObjectKind::from_object_key(key).is_some_and(|object| !used.contains(&object.content_hash()))
         });
         Ok((backups, unused))
     }
 
-    async fn delete_unused_objects(
+    async fn delete_unreferenced_backup_objects(
         &self,
         marker: &Marker,
         backups: &HashSet<String>,
@@ -133,7 +133,7 @@ impl Repository {
         marker: &Marker,
         backups: &HashSet<String>,
     ) -> Result<Option<String>, Failure> {
-        for (key, activity) in marker.list_other_markers().await? {
+        for (key, activity) in marker.list_markers_of_other_processes().await? {
             match activity {
                 Activity::Prune => {}
                 Activity::Restore(name) if backups.contains(&name) => {}

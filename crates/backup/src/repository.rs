@@ -61,7 +61,7 @@ impl Repository {
 
     /// Lists the names of the complete backups, oldest first.
     pub async fn list_backups(&self) -> Result<Vec<String>, Failure> {
-        let catalog = Catalog::read_from_repository(self).await?;
+        let catalog = Catalog::read_backup_catalog(self).await?;
         catalog.log_corrupt_manifests();
         Ok(catalog.backups.into_iter().map(|entry| entry.name).collect())
     }

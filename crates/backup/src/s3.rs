@@ -83,8 +83,8 @@ impl Store for S3Store {
                 objects.insert(key, info);
             }
 
-            // An incomplete listing would make pruning delete the objects of the backups missing
-            // from it.
+            // Require a complete listing: pruning would delete the objects of any backup that is
+            // missing from the listing.
             match page["IsTruncated"].as_str() {
                 Some("false") => return Ok(objects),
                 Some("true") => {}

@@ -17,7 +17,7 @@ use replication::{BackupTrigger, Replication};
 use crate::BackupProgress;
 use crate::destination::Destination;
 use crate::repository::Repository;
-use crate::upload::back_up;
+use crate::upload::create_backup;
 
 const LEASE: &str = "backup";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,12 +91,12 @@ impl BackupMetrics {
         );
 
         for trigger in [BackupTrigger::Manual, BackupTrigger::Schedule] {
-            metrics.set_last_success(trigger, 0);
+            metrics.set_last_successful_backup_metric(trigger, 0);
         }
         metrics
     }
 
-    fn set_last_success(&self, trigger: BackupTrigger, ms: i64) {
+    fn set_last_successful_backup_metric(&self, trigger: BackupTrigger, ms: i64) {
         self.last_success.get_or_create(&[("trigger", trigger.as_str())]).set(ms / 1000);
     }
 }
@@ -132,7 +132,7 @@ impl BackupScheduler {
         tokio::time::sleep(CHECK_INTERVAL).await;
         for trigger in [BackupTrigger::Manual, BackupTrigger::Schedule] {
             if let Ok(Some(ms)) = self.replication.last_backup_time(trigger) {
-                self.metrics.set_last_success(trigger, ms);
+                self.metrics.set_last_successful_backup_metric(trigger, ms);
             }
         }
         let schedule = active_schedule();
@@ -141,20 +141,23 @@ impl BackupScheduler {
     }
 
     /// Makes backups according to `active_schedule`, which is polled for changes. Never returns.
-    pub async fn run_backups(&self, active_schedule: impl Fn() -> Option<BackupSchedule>) -> Infallible {
+    pub async fn run_scheduled_backup_loop(
+        &self,
+        active_schedule: impl Fn() -> Option<BackupSchedule>,
+    ) -> Infallible {
         let coordinator = self.replication.coordinator();
         let mut offer = None;
         loop {
             let Some(schedule) = self.poll_backup_schedule(&active_schedule).await else {
                 if offer.take().is_some()
-                    && let Err(failure) = coordinator.withdraw_offer(LEASE).await
+                    && let Err(failure) = coordinator.withdraw_lease_offer(LEASE).await
                 {
                     tracing::warn!(error = %failure, "failed to release the backup lease");
                 }
                 continue;
             };
 
-            let lease = offer.get_or_insert_with(|| coordinator.offer_lease(LEASE));
+            let lease = offer.get_or_insert_with(|| coordinator.offer_to_hold_lease(LEASE));
             if lease.borrow().is_none() {
                 continue;
             }
@@ -188,7 +191,7 @@ impl BackupScheduler {
     /// Returns the completion time of the last scheduled backup to `destination` in ms, or 0 if
     /// there is none.
     async fn last_backup_time(&self, destination: &Destination) -> Result<i64, Failure> {
-        let identity = destination.stable_identifier();
+        let identity = destination.credential_independent_id();
         let last = self.replication.last_backup_time(BackupTrigger::Schedule)?.unwrap_or(0);
         let last = match self.replication.backup_destination()? {
             Some(recorded) if recorded == identity => return Ok(last),
@@ -211,7 +214,7 @@ impl BackupScheduler {
             schedule.objstore_config_file.as_deref(),
         )
         .map_err(Failure::invalid)?;
-        let now = self.replication.agreed_clock().now_ms();
+        let now = self.replication.cluster_wall_clock().now_ms();
         // Use the absolute difference, because a last backup time far in the future was recorded by
         // a wrong clock.
         if self.last_backup_time(&destination).await?.abs_diff(now) < schedule.interval_ms.unsigned_abs() {
@@ -223,7 +226,8 @@ impl BackupScheduler {
         let repository = Repository::open_or_create(&destination)?;
         let verify_share = f64::from(schedule.verify_percent) / 100.0;
         let mut on_progress = self.backup_progress_reporter();
-        let done = back_up(&*self.replication, &repository, now, verify_share, &mut on_progress).await?;
+        let done =
+            create_backup(&*self.replication, &repository, now, verify_share, &mut on_progress).await?;
         tracing::info!(backup = done.progress.name, "backup complete: {}", done.progress);
         self.replication.record_backup(BackupTrigger::Schedule).await?;
 

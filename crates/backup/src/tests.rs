@@ -19,7 +19,7 @@ use crate::manifest::{BACKUPS, GROUPS, manifest_key};
 use crate::marker::{Activity, GRACE_PERIOD, MARKER_EXPIRY, Marker};
 use crate::repository::StoredManifest;
 use crate::store::{ObjectInfo, Store};
-use crate::{CompleteBackup, Repository, back_up};
+use crate::{CompleteBackup, Repository, create_backup};
 
 const YEAR_MS: i64 = 365 * 86_400_000;
 
@@ -83,8 +83,7 @@ fn new_repository_with_clock_error(seed: u64, clock_error_ms: Arc<AtomicI64>) ->
     Repository { store: Arc::new(store), name: "memory".to_owned() }
 }
 
-/// A mock cluster that exports a single snapshot piece with records, whose content depends on
-/// `state`.
+/// A mock cluster whose backup export is one small snapshot, with content that depends on `state`.
 struct MockCluster {
     id: &'static str,
     state: u8,
@@ -132,7 +131,7 @@ impl BackupSource for MockCluster {
 
 async fn back_up_and_prune(repository: &Repository, state: u8, now_ms: i64, keep: usize) -> CompleteBackup {
     let backup =
-        back_up(&MockCluster { id: "a", state }, repository, now_ms, 0.25, &mut |_| {}).await.unwrap();
+        create_backup(&MockCluster { id: "a", state }, repository, now_ms, 0.25, &mut |_| {}).await.unwrap();
     repository.prune_backups(&backup.progress.name, keep).await.unwrap();
     backup
 }
@@ -146,7 +145,10 @@ async fn list_and_check_backups(repository: &Repository) -> Vec<String> {
             panic!("{name}")
         };
         assert!(
-            manifest.referenced_contents().iter().all(|content| content.is_completely_stored(&stored)),
+            manifest
+                .day_files_and_snapshot_records()
+                .iter()
+                .all(|content| content.is_completely_stored(&stored)),
             "{name}"
         );
     }
@@ -181,7 +183,7 @@ async fn at_most_one_of_two_clusters_can_claim_a_repository() {
     for seed in 0..50 {
         let repository = &new_test_repository(seed);
         let runs = ["a", "b"].map(|id| async move {
-            back_up(&MockCluster { id, state: 0 }, repository, 0, 0.0, &mut |_| {}).await
+            create_backup(&MockCluster { id, state: 0 }, repository, 0, 0.0, &mut |_| {}).await
         });
 
         let failure = join_all(runs).await.into_iter().find_map(Result::err).unwrap();
@@ -193,14 +195,14 @@ async fn at_most_one_of_two_clusters_can_claim_a_repository() {
 async fn other_cluster_is_rejected_when_only_manifest_is_corrupt() {
     let repository = new_test_repository(0);
     let owner = MockCluster { id: "0123456789abcdef", state: 0 };
-    let name = back_up(&owner, &repository, 0, 0.0, &mut |_| {}).await.unwrap().progress.name;
+    let name = create_backup(&owner, &repository, 0, 0.0, &mut |_| {}).await.unwrap().progress.name;
     let truncated = br#"{"version": 1, "cluster_id": "0123456789abcdef", "gro"#;
     repository.put_object(&manifest_key(&name), truncated.to_vec()).await.unwrap();
 
     let other = MockCluster { id: "fedcba9876543210", state: 0 };
-    let rejected = back_up(&other, &repository, 1, 0.0, &mut |_| {}).await;
+    let rejected = create_backup(&other, &repository, 1, 0.0, &mut |_| {}).await;
     assert!(rejected.is_err_and(|failure| failure.message.contains("another cluster")));
-    back_up(&owner, &repository, 1, 0.0, &mut |_| {}).await.unwrap();
+    create_backup(&owner, &repository, 1, 0.0, &mut |_| {}).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -224,8 +226,8 @@ async fn backup_is_not_pruned_until_its_restores_finish_or_expire() {
     let repository = new_test_repository(0);
     let name = back_up_and_prune(&repository, 0, 0, 1).await.progress.name;
     let restore = Activity::Restore(name.clone());
-    let slow_restore_marker = Marker::create_and_keep_renewed(&repository, &restore, &[]).await.unwrap();
-    Marker::create_and_keep_renewed(&repository, &restore, &[]).await.unwrap().delete_marker().await;
+    let slow_restore_marker = Marker::create_auto_renewed_marker(&repository, &restore, &[]).await.unwrap();
+    Marker::create_auto_renewed_marker(&repository, &restore, &[]).await.unwrap().delete_marker().await;
 
     sleep(2 * MARKER_EXPIRY).await;
     back_up_and_prune(&repository, 1, 1, 1).await;
@@ -246,12 +248,12 @@ async fn storage_clock_jump_expires_only_abandoned_markers() {
         let clock_error_ms = Arc::new(AtomicI64::new(0));
         let repository = new_repository_with_clock_error(seed, Arc::clone(&clock_error_ms));
         let name = back_up_and_prune(&repository, 0, 0, 1).await.progress.name;
-        let restore = Marker::create_and_keep_renewed(&repository, &Activity::Restore(name.clone()), &[])
+        let restore = Marker::create_auto_renewed_marker(&repository, &Activity::Restore(name.clone()), &[])
             .await
             .unwrap();
 
         // Depending on the seed, the clock jumps before, during or after a backup, and around a
-        // renewal of the marker.
+        // renewal of the marker that shows that the backup is in progress.
         sleep(Duration::from_secs(55)).await;
         let jump = async {
             sleep(Duration::from_millis(seed * 100)).await;
@@ -361,7 +363,8 @@ async fn slow_backup_with_future_timestamp_does_not_supersede_later_backup() {
     let repository = new_test_repository(0);
     let slow = async {
         let source = SlowCluster(MockCluster { id: "a", state: 0 });
-        let name = back_up(&source, &repository, YEAR_MS, 0.0, &mut |_| {}).await.unwrap().progress.name;
+        let name =
+            create_backup(&source, &repository, YEAR_MS, 0.0, &mut |_| {}).await.unwrap().progress.name;
         repository.prune_backups(&name, 1).await.unwrap();
     };
     let later = async {

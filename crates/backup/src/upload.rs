@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use model::seam::{BackupPlan, BackupSource};
 use model::{Code, Failure};
 use storage::Subject;
-use storage::transfer::{Piece, partial_file_hash};
+use storage::transfer::{Piece, partially_received_file_hash};
 use tokio::task::JoinSet;
 
 use crate::catalog::Catalog;
@@ -23,8 +23,8 @@ use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
 /// The maximum number of times that corrupt or missing objects are uploaded again.
 const REPAIR_ATTEMPTS: usize = 2;
-/// How many of the last reused snapshot pieces of a Raft group are always verified. These pieces
-/// hold the group's state, which a restore cannot skip.
+/// How many of the last pieces of a Raft group's snapshot are always verified when they are reused
+/// from an earlier backup. They hold the group's state, which a restore cannot skip.
 const ALWAYS_VERIFIED_PIECES: usize = 64;
 const PRUNE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delays in seconds between attempts to export a group. Together they outlast the restart of a
@@ -48,14 +48,14 @@ impl CompleteBackup {
         repository: &Repository,
         on_progress: &mut OnProgress<'_>,
     ) -> Result<Vec<String>, Failure> {
-        self.verifier.check_other_backups(repository, &mut self.progress, on_progress).await
+        self.verifier.find_unrestorable_other_backups(repository, &mut self.progress, on_progress).await
     }
 }
 
 /// Backs up `source`, reads back the fraction `verify_fraction` (0 to 1) of the backup, and
 /// replaces corrupt objects. The backup's name is derived from `now_ms`. After a failure, the next
 /// backup reuses the uploaded objects.
-pub async fn back_up(
+pub async fn create_backup(
     source: &dyn BackupSource,
     repository: &Repository,
     now_ms: i64,
@@ -69,18 +69,19 @@ pub async fn back_up(
     // Check that the destination can be listed before writing anything to it.
     repository.list_objects(manifest::BACKUPS).await?;
     let marker =
-        Marker::create_and_keep_renewed(repository, &Activity::Backup(Some(cluster_id.clone())), &[]).await?;
+        Marker::create_auto_renewed_marker(repository, &Activity::Backup(Some(cluster_id.clone())), &[])
+            .await?;
 
     let backup = Box::pin(async {
-        let running = marker.list_other_markers().await?;
-        let catalog = Catalog::read_from_repository(repository).await?;
+        let running = marker.list_markers_of_other_processes().await?;
+        let catalog = Catalog::read_backup_catalog(repository).await?;
         catalog.log_corrupt_manifests();
         check_repository_owner(repository, &catalog, &running, &cluster_id)?;
 
         let running_backups = running.iter().filter(|(_, activity)| matches!(activity, Activity::Backup(_)));
         let mut header = catalog.header_for_next_backup(cluster_id, running_backups.count());
         let verifier = Verifier::new(header.verify_position, verify_fraction);
-        header.verify_position = verifier.next_verify_position();
+        header.verify_position = verifier.next_verification_start_hash();
 
         let mut upload = Upload {
             source,
@@ -92,7 +93,7 @@ pub async fn back_up(
             progress: BackupProgress { name, groups: (0, groups.len()), ..BackupProgress::default() },
             on_progress,
         };
-        upload.upload_groups_and_manifest(Manifest::new(header), groups).await?;
+        upload.upload_raft_groups_and_manifest(Manifest::new(header), groups).await?;
         Ok(CompleteBackup { progress: upload.progress, verifier: upload.verifier })
     });
     let result = backup.await;
@@ -136,8 +137,8 @@ struct Upload<'a, 'p> {
     repository: &'a Repository,
     marker: &'a Marker,
     verifier: Verifier,
-    /// The day files and record pieces that were found corrupt in the repository and must not be
-    /// reused.
+    /// The backup contents (day files and pieces of a snapshot's database records) that were found
+    /// corrupt in the repository and must not be reused.
     corrupt: HashSet<Content>,
     /// The uploads in flight. Each returns the number of bytes written.
     requests: JoinSet<Result<u64, Failure>>,
@@ -146,26 +147,26 @@ struct Upload<'a, 'p> {
 }
 
 impl Upload<'_, '_> {
-    async fn upload_groups_and_manifest(
+    async fn upload_raft_groups_and_manifest(
         &mut self,
         mut manifest: Manifest,
         groups: Vec<u64>,
     ) -> Result<(), Failure> {
         for group in groups {
-            let uploaded = self.upload_group_with_retries(group).await?;
+            let uploaded = self.upload_raft_group_with_retries(group).await?;
             self.progress.groups.0 += 1;
             self.progress.day_files.1 += uploaded.days.len();
             manifest.groups.push(uploaded);
         }
 
         for attempt in 0..=REPAIR_ATTEMPTS {
-            self.corrupt = self.find_corrupt_contents(&manifest).await?;
+            self.corrupt = self.find_corrupt_backup_objects(&manifest).await?;
             let Some(first) = self.corrupt.iter().next() else { break };
             if attempt == REPAIR_ATTEMPTS {
                 let reason = "it is still corrupt or missing after it was uploaded again";
                 return Err(self.repository.operation_error("store", &first.to_string(), &reason));
             }
-            self.reupload_corrupt_groups(&mut manifest).await?;
+            self.reupload_corrupt_raft_groups(&mut manifest).await?;
         }
 
         // Read the manifest back too, because older backups are deleted once it exists.
@@ -182,8 +183,11 @@ impl Upload<'_, '_> {
         }
     }
 
-    async fn find_corrupt_contents(&mut self, manifest: &Manifest) -> Result<HashSet<Content>, Failure> {
-        let contents = manifest.referenced_contents();
+    async fn find_corrupt_backup_objects(
+        &mut self,
+        manifest: &Manifest,
+    ) -> Result<HashSet<Content>, Failure> {
+        let contents = manifest.day_files_and_snapshot_records();
         self.marker.renew_marker().await?;
         self.wait_for_pruning(&contents).await?;
 
@@ -203,11 +207,11 @@ impl Upload<'_, '_> {
     async fn wait_for_pruning(&mut self, contents: &[Content]) -> Result<(), Failure> {
         let needed: HashSet<u128> = contents.iter().map(|content| content.content_hash()).collect();
         let is_needed = |key: &str| {
-            ObjectKind::from_key(key).is_some_and(|object| needed.contains(&object.content_hash()))
+            ObjectKind::from_object_key(key).is_some_and(|object| needed.contains(&object.content_hash()))
         };
         let deadline = tokio::time::Instant::now() + 2 * marker::MARKER_EXPIRY;
 
-        for (key, activity) in self.marker.list_other_markers().await? {
+        for (key, activity) in self.marker.list_markers_of_other_processes().await? {
             if activity != Activity::Prune {
                 continue;
             }
@@ -217,7 +221,8 @@ impl Upload<'_, '_> {
             }
 
             tracing::warn!(marker = key, "waiting for another process that deletes objects of this backup");
-            while self.marker.list_other_markers().await?.iter().any(|(other, _)| *other == key) {
+            while self.marker.list_markers_of_other_processes().await?.iter().any(|(other, _)| *other == key)
+            {
                 if tokio::time::Instant::now() > deadline {
                     return Err(self.repository.operation_error(
                         "wait for",
@@ -231,30 +236,30 @@ impl Upload<'_, '_> {
         Ok(())
     }
 
-    async fn reupload_corrupt_groups(&mut self, manifest: &mut Manifest) -> Result<(), Failure> {
+    async fn reupload_corrupt_raft_groups(&mut self, manifest: &mut Manifest) -> Result<(), Failure> {
         for content in &self.corrupt {
             tracing::warn!(object = %content, "an object is corrupt or missing; exporting its group again");
             self.progress.corrupt_objects += 1;
-            self.verifier.require_verification(*content);
+            self.verifier.force_object_verification(*content);
         }
         (self.on_progress)(&self.progress);
 
         for uploaded in &mut manifest.groups {
             let group = uploaded.group;
             // The meta group is exported last, and must not be older than any shard.
-            if group == Subject::Meta.group_number()
-                || self.corrupt.iter().any(|content| content.raft_group() == group)
+            if group == Subject::Meta.raft_group_number()
+                || self.corrupt.iter().any(|content| content.raft_group_id() == group)
             {
-                *uploaded = self.upload_group_with_retries(group).await?;
+                *uploaded = self.upload_raft_group_with_retries(group).await?;
             }
         }
         Ok(())
     }
 
-    async fn upload_group_with_retries(&mut self, group: u64) -> Result<GroupManifest, Failure> {
+    async fn upload_raft_group_with_retries(&mut self, group: u64) -> Result<GroupManifest, Failure> {
         let mut delays = RETRY_DELAYS_SECONDS.into_iter();
         loop {
-            let uploaded = self.upload_group(group).await;
+            let uploaded = self.upload_raft_group(group).await;
             self.wait_for_uploads(0).await?;
             match (uploaded, delays.next()) {
                 (Err(failure), Some(seconds)) if failure.code == Code::Unavailable => {
@@ -271,22 +276,22 @@ impl Upload<'_, '_> {
     async fn list_stored_hashes(&mut self, group: u64) -> Result<Vec<u128>, Failure> {
         let stored = self.repository.list_objects(&format!("{GROUPS}/{group}")).await?;
         let hashes = stored.keys().filter_map(|key| {
-            let content = match ObjectKind::from_key(key)? {
+            let content = match ObjectKind::from_object_key(key)? {
                 ObjectKind::Records(hash) => Content::Records(group, hash),
                 ObjectKind::Part(id, 0) => Content::DayFile(group, id),
                 ObjectKind::Part(..) => return None,
             };
-            match content.first_missing_offset(&stored) {
+            match content.first_missing_object_offset(&stored) {
                 _ if self.corrupt.contains(&content) => None,
                 None => Some(content.content_hash()),
                 Some(0) => None,
-                Some(offset) => Some(partial_file_hash(content.content_hash(), offset)),
+                Some(offset) => Some(partially_received_file_hash(content.content_hash(), offset)),
             }
         });
         Ok(hashes.collect())
     }
 
-    async fn upload_group(&mut self, group: u64) -> Result<GroupManifest, Failure> {
+    async fn upload_raft_group(&mut self, group: u64) -> Result<GroupManifest, Failure> {
         let mut pieces = self.source.export_group(group, self.list_stored_hashes(group).await?).await?;
         let mut manifest = GroupManifest { group, ..GroupManifest::default() };
         let mut part = Vec::new();
@@ -300,7 +305,7 @@ impl Upload<'_, '_> {
                     manifest.records.push(PieceName(hash));
                 }
                 Piece::Records(hash) => {
-                    self.spawn_upload(manifest::record_piece_key(group, hash), piece).await?;
+                    self.spawn_upload(manifest::snapshot_records_object_key(group, hash), piece).await?;
                     manifest.records.push(PieceName(hash));
                 }
                 Piece::File(id, offset, bytes) if offset % PART_BYTES == part.len() as u64 => {
@@ -318,7 +323,7 @@ impl Upload<'_, '_> {
                 Piece::Files(files) => manifest.days = files.into_iter().map(DayName).collect(),
                 Piece::End(count) if count == manifest.records.len() as u64 => {
                     for content in reused.into_iter().rev().take(ALWAYS_VERIFIED_PIECES) {
-                        self.verifier.require_verification(content);
+                        self.verifier.force_object_verification(content);
                     }
                     return Ok(GroupManifest { end: BASE64_STANDARD.encode(&piece), ..manifest });
                 }

@@ -18,9 +18,11 @@ use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 pub(crate) struct Verifier {
     start: u32,
     length: u64,
-    /// The day files and record pieces to verify even if their hashes are outside the range.
+    /// The day files and snapshot pieces (batches of database records) to verify even if their
+    /// hashes are outside the hash range being verified.
     required: HashSet<Content>,
-    /// For each day file or record piece that was read back so far, whether it is intact.
+    /// For each backed-up day file or batch of database records that was read back so far, whether
+    /// it is intact.
     results: HashMap<Content, bool>,
 }
 
@@ -33,17 +35,18 @@ impl Verifier {
     }
 
     /// Returns the position in the hash range at which the next backup starts verifying.
-    pub(crate) fn next_verify_position(&self) -> u32 {
+    pub(crate) fn next_verification_start_hash(&self) -> u32 {
         self.start.wrapping_add(self.length as u32)
     }
 
-    /// Makes the next verification read `content` back, even if it was verified before.
-    pub(crate) fn require_verification(&mut self, content: Content) {
+    /// Makes the next verification read the backed-up `content` from the repository, even if it was
+    /// verified before.
+    pub(crate) fn force_object_verification(&mut self, content: Content) {
         self.required.insert(content);
         self.results.remove(&content);
     }
 
-    fn needs_verification(&self, content: Content) -> bool {
+    fn needs_object_verification(&self, content: Content) -> bool {
         let is_in_range = u64::from((content.content_hash() as u32).wrapping_sub(self.start)) < self.length;
         (is_in_range || self.required.contains(&content)) && !self.results.contains_key(&content)
     }
@@ -59,9 +62,9 @@ impl Verifier {
         on_progress: &mut OnProgress<'_>,
     ) -> Result<Vec<Content>, Failure> {
         let selected: Vec<Content> =
-            contents.iter().copied().filter(|content| self.needs_verification(*content)).collect();
+            contents.iter().copied().filter(|content| self.needs_object_verification(*content)).collect();
         let mut results = stream::iter(selected)
-            .map(|content| async move { (content, verify_content(repository, content).await) })
+            .map(|content| async move { (content, verify_stored_content_hash(repository, content).await) })
             .buffer_unordered(CONCURRENCY);
         while let Some((content, size)) = results.next().await {
             let size = size?;
@@ -78,7 +81,7 @@ impl Verifier {
 
     /// Checks all backups except the one named in `progress`, and returns a description of each
     /// that cannot be restored completely.
-    pub(crate) async fn check_other_backups(
+    pub(crate) async fn find_unrestorable_other_backups(
         &mut self,
         repository: &Repository,
         progress: &mut BackupProgress,
@@ -93,7 +96,7 @@ impl Verifier {
                 continue;
             };
             let contents = match repository.read_manifest(name).await? {
-                StoredManifest::Intact(manifest) => manifest.referenced_contents(),
+                StoredManifest::Intact(manifest) => manifest.day_files_and_snapshot_records(),
                 StoredManifest::Corrupt { reason, .. } => {
                     problems.push(format!("the manifest {key} is corrupt: {reason}"));
                     continue;
@@ -116,19 +119,22 @@ impl Verifier {
     }
 }
 
-pub(crate) fn is_intact_piece(bytes: &[u8], hash: u128) -> bool {
+pub(crate) fn is_intact_snapshot_piece(bytes: &[u8], hash: u128) -> bool {
     matches!(Piece::decode(bytes), Ok(Piece::Records(found)) if found == hash)
 }
 
 /// Reads `content` back and returns its size, or `None` if it is missing or corrupt.
-async fn verify_content(repository: &Repository, content: Content) -> Result<Option<u64>, Failure> {
+async fn verify_stored_content_hash(
+    repository: &Repository,
+    content: Content,
+) -> Result<Option<u64>, Failure> {
     let mut hasher = Box::new(Xxh3::new());
     let mut size = 0;
-    for (key, _) in content.object_keys() {
+    for (key, _) in content.object_keys_and_offsets() {
         let Some(bytes) = repository.get_object(&key).await? else { return Ok(None) };
         size += bytes.len() as u64;
         match content {
-            Content::Records(_, hash) => return Ok(is_intact_piece(&bytes, hash).then_some(size)),
+            Content::Records(_, hash) => return Ok(is_intact_snapshot_piece(&bytes, hash).then_some(size)),
             Content::DayFile(..) => hasher.update(&bytes),
         }
     }

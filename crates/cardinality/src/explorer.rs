@@ -13,7 +13,9 @@ use replication::coordination::Responder;
 use serde::{Deserialize, Serialize};
 
 use self::shard_cardinality::{CardinalitySum, CountingOptions, ShardCardinality};
-use crate::{RETRY_AFTER, decode_json_message, encode_json_message, run_blocking, upgrade_if_running};
+use crate::{
+    RETRY_AFTER, decode_json_message, encode_json_message, run_blocking, upgrade_weak_ref_if_running,
+};
 
 const TOPIC: &str = "cardinality";
 /// The limit on concurrent requests per node, on shards queried concurrently per request, and on
@@ -54,7 +56,7 @@ pub struct Explorer {
 
 impl Explorer {
     /// Creates the explorer and registers it to handle scan requests from other nodes.
-    pub fn start_explorer(replication: &Arc<Replication>) -> Arc<Self> {
+    pub fn start_cardinality_explorer(replication: &Arc<Replication>) -> Arc<Self> {
         let requests = FairSemaphore::new(CONCURRENCY);
         let scans = FairSemaphore::new(CONCURRENCY);
         let explorer = Arc::new(Self { replication: Arc::downgrade(replication), requests, scans });
@@ -67,7 +69,7 @@ impl Explorer {
         let CardinalityRequest { tenant, matchers, range, count_by, with_labels, with_bytes, focus } =
             request;
         let _permit = self.requests.request_permit(&tenant).wait_until_granted().await;
-        let shards = upgrade_if_running(&self.replication)?
+        let shards = upgrade_weak_ref_if_running(&self.replication)?
             .shard_map()
             .load()
             .candidate_shards(&tenant, &matchers, range);
@@ -77,35 +79,36 @@ impl Explorer {
             tenant: tenant.to_string(),
             matchers: matchers
                 .iter()
-                .map(|m| [m.name(), m.op().as_str(), m.value()].map(str::to_owned))
+                .map(|m| [m.name(), m.match_op().as_str(), m.value()].map(str::to_owned))
                 .collect(),
             range: (range.after, range.until),
             options: CountingOptions { count_by, with_labels, with_bytes, focus },
         };
 
-        let count_shard =
-            |shard: ShardId| self.count_on_any_replica(ShardRequest { shard: shard.0, ..request.clone() });
+        let count_shard = |shard: ShardId| {
+            self.count_series_on_any_replica(ShardRequest { shard: shard.0, ..request.clone() })
+        };
         let mut shard_results = futures::stream::iter(shards).map(count_shard).buffered(CONCURRENCY);
         let mut sum = CardinalitySum::default();
         while let Some(shard_result) = shard_results.next().await.transpose()? {
-            sum = run_blocking(move || sum.add_shard(shard_result)).await?;
+            sum = run_blocking(move || sum.add_shard_cardinality(shard_result)).await?;
         }
         run_blocking(|| sum.into_report()).await
     }
 
-    async fn count_on_any_replica(&self, request: ShardRequest) -> Result<ShardCardinality, Failure> {
-        let replication = upgrade_if_running(&self.replication)?;
+    async fn count_series_on_any_replica(&self, request: ShardRequest) -> Result<ShardCardinality, Failure> {
+        let replication = upgrade_weak_ref_if_running(&self.replication)?;
         let mut reason = "it has no replica that is ready".to_owned();
         for node in replication.replica_nodes(ShardId(request.shard)) {
             let remote = async {
                 let response = replication
                     .coordinator()
-                    .request_node(node, TOPIC, encode_json_message(&request)?)
+                    .send_request_to_node(node, TOPIC, encode_json_message(&request)?)
                     .await?;
                 run_blocking(move || decode_json_message(&response)).await?
             };
             match if node == replication.node_id() {
-                self.scan_local_shard(request.clone()).await
+                self.count_series_in_local_shard(request.clone()).await
             } else {
                 remote.await
             } {
@@ -120,15 +123,16 @@ impl Explorer {
         ))
     }
 
-    async fn scan_local_shard(&self, request: ShardRequest) -> Result<ShardCardinality, Failure> {
+    async fn count_series_in_local_shard(&self, request: ShardRequest) -> Result<ShardCardinality, Failure> {
         let selection =
             request.to_select_request().ok_or_else(|| Failure::invalid("invalid tenant or selector"))?;
-        let shard =
-            upgrade_if_running(&self.replication)?.wait_for_current_replica(ShardId(request.shard)).await?;
+        let shard = upgrade_weak_ref_if_running(&self.replication)?
+            .wait_for_current_replica(ShardId(request.shard))
+            .await?;
         let permit = self.scans.request_permit(&selection.tenant).wait_until_granted().await;
         run_blocking(move || {
             let _permit = permit;
-            ShardCardinality::from_shard(&shard, &selection, &request.options)
+            ShardCardinality::count_shard_series(&shard, &selection, &request.options)
         })
         .await?
     }
@@ -137,7 +141,7 @@ impl Explorer {
 impl Responder for Explorer {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            let tally = self.scan_local_shard(decode_json_message(&request)?).await?;
+            let tally = self.count_series_in_local_shard(decode_json_message(&request)?).await?;
             run_blocking(move || encode_json_message(&tally)).await?
         })
     }

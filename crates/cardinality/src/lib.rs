@@ -29,7 +29,7 @@ use serde::de::DeserializeOwned;
 /// The retry delay suggested to clients for transient failures.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-fn upgrade_if_running<T>(component: &Weak<T>) -> Result<Arc<T>, Failure> {
+fn upgrade_weak_ref_if_running<T>(component: &Weak<T>) -> Result<Arc<T>, Failure> {
     component.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
 }
 

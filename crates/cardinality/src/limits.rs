@@ -44,7 +44,7 @@ use storage::head::DAY_MS;
 
 use self::claims::Scope;
 use self::ledger::{DailyCount, Ledger, Reservation, ShardCounts, ShardTerm};
-use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_if_running};
+use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_if_running};
 
 const TOPIC: &str = "limits";
 /// The key prefix of a tenant's [`DailyCount`] in the coordination store. The tenant's name follows
@@ -104,7 +104,7 @@ impl Limiter {
         let limiter = Arc::new(Self {
             replication: Arc::downgrade(replication),
             query_footprint: Box::new(query_footprint),
-            clock: replication.agreed_clock(),
+            clock: replication.cluster_wall_clock(),
             limits: ArcSwap::new(limits),
             memory_limit,
             led_shards: Mutex::default(),
@@ -134,18 +134,18 @@ impl Limiter {
         replication
             .coordinator()
             .register_handler(status::TOPIC, Arc::new(status::UsageResponder(Arc::downgrade(&limiter))));
-        replication.set_series_admission(Arc::clone(&limiter) as _);
+        replication.set_series_admission_control(Arc::clone(&limiter) as _);
 
         let background_limiter = Arc::clone(&limiter);
         tokio::spawn(async move {
-            while background_limiter.run_periodic_checks().is_ok() {
+            while background_limiter.check_memory_and_report_shard_usage().is_ok() {
                 tokio::time::sleep(TICK_INTERVAL).await;
             }
         });
         limiter
     }
 
-    /// Replaces the limits if they have changed.
+    /// Replaces the tenant limits if they have changed.
     pub fn set_limits(&self, limits: &Arc<LimitTable>) {
         if *self.limits.load() != *limits {
             self.limits.store(Arc::clone(limits));
@@ -154,22 +154,22 @@ impl Limiter {
 
     /// Checks the memory usage, expires old state, and reports the series counts of each shard that
     /// this node leads to the usage ledger. Fails once the node is stopping.
-    fn run_periodic_checks(self: &Arc<Self>) -> Result<(), Failure> {
-        let replication = upgrade_if_running(&self.replication)?;
+    fn check_memory_and_report_shard_usage(self: &Arc<Self>) -> Result<(), Failure> {
+        let replication = upgrade_weak_ref_if_running(&self.replication)?;
         let now = self.clock.monotonic_time();
         self.check_memory_limit(&replication)?;
         self.growth_sketches.lock().retain(|_, sketch| !sketch.is_expired(now));
-        self.pressure_allowance.lock().renew_if_due(now);
+        self.pressure_allowance.lock().reset_allowance_if_due(now);
 
         let mut led_shards = self.led_shards.lock();
-        let shards = replication.led_shards();
+        let shards = replication.shards_led_by_this_node();
         led_shards.retain(|id, _| shards.iter().any(|(shard, _)| shard.id() == *id));
         for (shard, term) in shards {
             let limiter = Arc::clone(self);
             let led = led_shards.entry(shard.id()).or_default().clone();
             tokio::spawn(async move {
-                // Give up if the shard's counts stay locked: the next periodic check tries again,
-                // and these tasks must not pile up behind a slow request.
+                // Give up if the shard's series counts stay locked: the next periodic check tries
+                // again, and these reporting tasks must not pile up behind a slow request.
                 let account =
                     tokio::time::timeout(REQUEST_TIMEOUT / 2, Arc::clone(&led.account).lock_owned()).await;
                 let Ok(account) = account else { return };
@@ -183,12 +183,12 @@ impl Limiter {
         Ok(())
     }
 
-    fn led_shard_state(&self, shard: ShardId) -> leader::LedShard {
+    fn get_or_create_shard_leader_state(&self, shard: ShardId) -> leader::LedShard {
         self.led_shards.lock().entry(shard).or_default().clone()
     }
 
     fn shard_count(&self) -> Result<usize, Failure> {
-        Ok(upgrade_if_running(&self.replication)?.shard_map().load().all_shards().len().max(1))
+        Ok(upgrade_weak_ref_if_running(&self.replication)?.shard_map().load().all_shards().len().max(1))
     }
 
     fn record_rejections(&self, tenant: &str, limit: &str, count: usize) {
@@ -197,18 +197,18 @@ impl Limiter {
             .inc_by(count as u64);
     }
 
-    fn record_local_fallback(&self, error: &Failure) {
+    fn record_fallback_to_local_limits(&self, error: &Failure) {
         self.fallbacks.0.inc();
         if let Some(writes) =
-            self.fallbacks.1.count_events_and_take_if_log_due(1, tokio::time::Instant::now().into_std())
+            self.fallbacks.1.record_events_and_take_count_to_log(1, tokio::time::Instant::now().into_std())
         {
             tracing::warn!(writes, %error, "the cluster's usage of tenant limits is unavailable; enforcing local shares");
         }
     }
 
     /// Sends a request to the usage ledger on the meta group's leader, and returns its response.
-    async fn send_to_ledger(&self, request: Request) -> Result<Vec<u64>, Failure> {
-        let replication = upgrade_if_running(&self.replication)?;
+    async fn send_request_to_usage_ledger(&self, request: Request) -> Result<Vec<u64>, Failure> {
+        let replication = upgrade_weak_ref_if_running(&self.replication)?;
         let (node, _) = replication
             .meta_leader()
             .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY_AFTER))?;
@@ -218,7 +218,10 @@ impl Limiter {
                 return self.handle_request(request).await;
             }
             decode_json_message(
-                &replication.coordinator().request_node(node, TOPIC, encode_json_message(&request)?).await?,
+                &replication
+                    .coordinator()
+                    .send_request_to_node(node, TOPIC, encode_json_message(&request)?)
+                    .await?,
             )
         };
         let timed_out = |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
@@ -228,7 +231,7 @@ impl Limiter {
     /// Locks the usage ledger, and resets it if the meta group's Raft term has changed. Fails
     /// unless this node leads the meta group.
     fn lock_ledger(&self) -> Result<MutexGuard<'_, Ledger>, Failure> {
-        let replication = upgrade_if_running(&self.replication)?;
+        let replication = upgrade_weak_ref_if_running(&self.replication)?;
         let local_leader = replication.meta_leader().filter(|(node, _)| *node == replication.node_id());
         let (_, term) = local_leader
             .ok_or_else(|| Failure::unavailable("the meta group has another leader", RETRY_AFTER))?;
@@ -242,8 +245,8 @@ impl Limiter {
 
     async fn handle_request(&self, request: Request) -> Result<Vec<u64>, Failure> {
         match request {
-            Request::Report(from, counts) => self.lock_ledger()?.replace_shard_counts(from, counts)?,
-            Request::Reserve(reservation) => return self.handle_reservation(&reservation).await,
+            Request::Report(from, counts) => self.lock_ledger()?.replace_shard_series_counts(from, counts)?,
+            Request::Reserve(reservation) => return self.reserve_capacity_for_new_series(&reservation).await,
             Request::Samples(tenant, claim) => {
                 let wait = self
                     .lock_ledger()?
@@ -259,20 +262,22 @@ impl Limiter {
         Ok(Vec::new())
     }
 
-    async fn handle_reservation(&self, request: &Reservation) -> Result<Vec<u64>, Failure> {
+    async fn reserve_capacity_for_new_series(&self, request: &Reservation) -> Result<Vec<u64>, Failure> {
         let tenant = request.tenant.as_str();
         let shards = self.shard_count()?;
         let now = self.clock.monotonic_time();
         let Some((_, limit)) = request.claims.scopes.iter().find(|(scope, _)| *scope == Scope::CreatedToday)
         else {
-            return self.lock_ledger()?.reserve_capacity(request, shards, now);
+            return self.lock_ledger()?.reserve_series_capacity(request, shards, now);
         };
 
         let (stored, headroom, created) = {
             let mut ledger = self.lock_ledger()?;
-            let stored =
-                self.restore_daily_count(tenant, &mut ledger.tenants.entry_ref(tenant).or_default().created)?;
-            (stored, ledger.reserve_capacity(request, shards, now)?, ledger.tenants[tenant].created)
+            let stored = self.restore_series_created_today(
+                tenant,
+                &mut ledger.tenants.entry_ref(tenant).or_default().created,
+            )?;
+            (stored, ledger.reserve_series_capacity(request, shards, now)?, ledger.tenants[tenant].created)
         };
 
         // Persist the number of series created today before responding, so that the next meta group
@@ -280,7 +285,7 @@ impl Limiter {
         if created.series - stored > limit / usage::TOLERANCE_DIVISOR {
             let write =
                 (format!("{CREATED_KEY_PREFIX}{tenant}").into_bytes(), Some(encode_json_message(&created)?));
-            upgrade_if_running(&self.replication)?
+            upgrade_weak_ref_if_running(&self.replication)?
                 .coordinator()
                 .compare_and_set(Vec::new(), vec![write])
                 .await?;
@@ -291,8 +296,8 @@ impl Limiter {
     /// Updates `created`, a tenant's count of series created today: resets it if it is from another
     /// day, and raises it to at least today's count in the coordination store. Returns that stored
     /// count.
-    fn restore_daily_count(&self, tenant: &str, created: &mut DailyCount) -> Result<u64, Failure> {
-        let record = upgrade_if_running(&self.replication)?
+    fn restore_series_created_today(&self, tenant: &str, created: &mut DailyCount) -> Result<u64, Failure> {
+        let record = upgrade_weak_ref_if_running(&self.replication)?
             .coordinator()
             .get(format!("{CREATED_KEY_PREFIX}{tenant}").as_bytes())?;
         let day = self.clock.now_ms().div_euclid(DAY_MS);
@@ -304,17 +309,20 @@ impl Limiter {
 
     /// Returns (tenant, limit usage) pairs for `only_tenant`, or for all tenants if it is `None`.
     /// Fails unless this node leads the meta group, and so keeps the usage ledger.
-    fn collect_limit_usage(&self, only_tenant: Option<&str>) -> Result<Vec<(String, LimitUsage)>, Failure> {
+    fn collect_tenant_limit_usage(
+        &self,
+        only_tenant: Option<&str>,
+    ) -> Result<Vec<(String, LimitUsage)>, Failure> {
         let table = self.limits.load();
         let now = self.clock.monotonic_time();
         let mut ledger = self.lock_ledger()?;
         let mut usages = Vec::new();
         for (tenant, account) in &mut ledger.tenants {
             if only_tenant.is_none_or(|only_tenant| only_tenant == tenant) {
-                self.restore_daily_count(tenant, &mut account.created)?;
+                self.restore_series_created_today(tenant, &mut account.created)?;
                 usages.extend(
                     account
-                        .limit_usage(table.for_tenant(tenant), now)
+                        .usage_per_limit(table.for_tenant(tenant), now)
                         .into_iter()
                         .map(|usage| (tenant.clone(), usage)),
                 );

@@ -74,7 +74,7 @@ impl Roots {
             signature_checks: 0,
         };
         let mut chain = vec![&leaf];
-        if leaf.has_unsupported_extensions() || !search.leads_to_root(&mut chain) {
+        if leaf.has_unsupported_extensions() || !search.can_extend_chain_to_root_ca(&mut chain) {
             return Err("certificate signed by unknown authority".into());
         }
         Ok(())
@@ -93,7 +93,7 @@ struct ChainSearch<'a, 'c> {
 impl<'a, 'c> ChainSearch<'a, 'c> {
     /// Whether the last certificate of `chain` is signed by a root, or by an intermediate that
     /// chains to a root.
-    fn leads_to_root(&mut self, chain: &mut Vec<&'a ParsedCert<'c>>) -> bool {
+    fn can_extend_chain_to_root_ca(&mut self, chain: &mut Vec<&'a ParsedCert<'c>>) -> bool {
         let roots = self.roots;
         let intermediates = self.intermediates;
         if roots.iter().any(|root| self.is_valid_issuer(chain, root)) {
@@ -112,7 +112,7 @@ impl<'a, 'c> ChainSearch<'a, 'c> {
                 continue;
             }
             chain.push(intermediate);
-            if self.leads_to_root(chain) {
+            if self.can_extend_chain_to_root_ca(chain) {
                 return true;
             }
             chain.pop();

@@ -31,7 +31,7 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-fn rejection_error(reason: impl Into<String>) -> Error {
+fn invalid_certificate_error(reason: impl Into<String>) -> Error {
     Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Refused(reason.into())))))
 }
 
@@ -102,7 +102,7 @@ impl ClientCertVerifier for ClientVerifier {
         roots
             .verify_chain(leaf, intermediates, now, Usage::Client, self.algorithms.all)
             .map(|()| ClientCertVerified::assertion())
-            .map_err(rejection_error)
+            .map_err(invalid_certificate_error)
     }
 
     fn verify_tls12_signature(
@@ -181,11 +181,11 @@ impl ServerCertVerifier for ServerVerifier {
             return Ok(verified);
         }
 
-        check_server_name(leaf, name).map_err(rejection_error)?;
+        check_server_name(leaf, name).map_err(invalid_certificate_error)?;
         roots
             .verify_chain(leaf, intermediates, now, Usage::Server, self.algorithms.all)
             .map(|()| ServerCertVerified::assertion())
-            .map_err(rejection_error)
+            .map_err(invalid_certificate_error)
     }
 
     fn verify_tls12_signature(

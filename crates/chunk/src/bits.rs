@@ -61,7 +61,7 @@ macro_rules! each_of_32 {
 /// Unpacks a mini-block of integers that are 2 to 57 bits wide, so that each can be read with one
 /// eight-byte load inside the mini-block.
 #[inline(never)]
-fn unpack_narrow_integers<const W: usize>(bytes: &[u8], out: &mut Block) {
+fn unpack_integers_up_to_57_bits<const W: usize>(bytes: &[u8], out: &mut Block) {
     let bytes = &bytes[..4 * W];
     let mask = (1u64 << W) - 1;
     let mut unpack_one = |i: usize| {
@@ -74,7 +74,7 @@ fn unpack_narrow_integers<const W: usize>(bytes: &[u8], out: &mut Block) {
 }
 
 /// Unpacks a mini-block of integers that are 58 to 64 bits wide, so that one may span nine bytes.
-fn unpack_wide_integers(bytes: &[u8], width: usize, out: &mut Block) {
+fn unpack_integers_over_57_bits(bytes: &[u8], width: usize, out: &mut Block) {
     let mut padded = [0u8; 4 * 64 + 16];
     padded[..4 * width].copy_from_slice(&bytes[..4 * width]);
     for (i, value) in out.iter_mut().enumerate() {
@@ -99,8 +99,8 @@ fn unpack_full_block(bytes: &[u8], width: u32, out: &mut Block) {
                         *value = u64::from((bits >> i) & 1);
                     }
                 }
-                $( $w => unpack_narrow::<$w>(bytes, out), )*
-                _ => unpack_wide(bytes, width as usize, out),
+                $( $w => unpack_integers_up_to_57_bits::<$w>(bytes, out), )*
+                _ => unpack_integers_over_57_bits(bytes, width as usize, out),
             }
         };
     }

@@ -73,7 +73,7 @@ impl<'a> Reader<'a> {
         Ok(unzigzag(self.read_varint()?))
     }
 
-    pub(crate) fn expect_end(&self) -> Result<(), ChunkError> {
+    pub(crate) fn ensure_no_trailing_bytes(&self) -> Result<(), ChunkError> {
         match self.remaining_bytes() {
             0 => Ok(()),
             rest => Err(ChunkError::Trailing(rest)),
@@ -81,10 +81,10 @@ impl<'a> Reader<'a> {
     }
 }
 
-pub(crate) fn expect_empty(bytes: &[u8]) -> Result<(), ChunkError> {
+pub(crate) fn ensure_bytes_are_empty(bytes: &[u8]) -> Result<(), ChunkError> {
     if bytes.is_empty() { Ok(()) } else { Err(ChunkError::Trailing(bytes.len())) }
 }
 
-pub(crate) fn push_zigzag(out: &mut Vec<u8>, value: i64) {
+pub(crate) fn push_zigzag_varint(out: &mut Vec<u8>, value: i64) {
     push_varint(out, zigzag(value));
 }

@@ -14,7 +14,7 @@
 
 use std::ops::Range;
 
-use crate::bytes::{Reader, expect_empty, push_varint};
+use crate::bytes::{Reader, ensure_bytes_are_empty, push_varint};
 use crate::{ChunkError, Encoder, decimal, pack};
 
 /// The encoding of a column, stored in the low four bits of its first byte. 4 is a reference to
@@ -37,8 +37,8 @@ pub enum Tag {
     Integers = 8,
 }
 
-/// A run of rows whose value cannot be encoded as an integer, such as NaN. They decode to the float
-/// `bits` instead of the value derived from their integers.
+/// A run of consecutive values in a float column that cannot be encoded as integers, such as NaN.
+/// They decode to the float `bits` instead of the value derived from their integers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Exception {
     first_row: usize,
@@ -92,7 +92,7 @@ pub(crate) fn encode(encoder: &mut Encoder, values: &[f64], out: &mut Vec<u8>) -
         candidate_bytes.clear();
         let mut distances = std::mem::take(&mut encoder.distances);
         if let Some(exponent) =
-            detect_near_decimals(values, &mut encoder.ints, &mut distances, &mut exception_rows)
+            approximate_floats_as_decimals(values, &mut encoder.ints, &mut distances, &mut exception_rows)
         {
             encoder.write_packed_column(
                 values,
@@ -106,7 +106,7 @@ pub(crate) fn encode(encoder: &mut Encoder, values: &[f64], out: &mut Vec<u8>) -
         }
         encoder.distances = distances;
 
-        convert_to_ordered_bits(values, &mut encoder.ints, &mut exception_rows);
+        convert_floats_to_sortable_integers(values, &mut encoder.ints, &mut exception_rows);
         encoder.write_packed_column(values, &exception_rows, Tag::OrderedBits, 0, &mut candidate_bytes);
         keep_smaller(Tag::OrderedBits, &mut candidate_bytes, out);
         encoder.candidate_bytes = candidate_bytes;
@@ -142,7 +142,7 @@ impl Encoder {
         }
 
         self.exception_bytes.clear();
-        write_exceptions(&self.exceptions, &mut self.exception_bytes);
+        write_special_float_runs(&self.exceptions, &mut self.exception_bytes);
         self.packer.encode(&self.ints, tag as u8, exponent, &self.exception_bytes, out);
     }
 }
@@ -155,14 +155,15 @@ const MAX_DECIMAL_ULPS: u64 = 1 << 10;
 /// decimals, `distances` with the errors in ULPs, and `exception_rows` with the values that have no
 /// decimal. Returns `None` if the values are not near decimals.
 #[allow(clippy::cast_possible_truncation, reason = "columns have at most 2^16 rows")]
-fn detect_near_decimals(
+fn approximate_floats_as_decimals(
     values: &[f64],
     ints: &mut Vec<i64>,
     distances: &mut Vec<i64>,
     exception_rows: &mut Vec<u32>,
 ) -> Option<u8> {
     let distance = |value: f64, decimal: f64| {
-        ordered_bits(value.to_bits()).wrapping_sub(ordered_bits(decimal.to_bits()))
+        float_bits_to_sortable_integer(value.to_bits())
+            .wrapping_sub(float_bits_to_sortable_integer(decimal.to_bits()))
     };
 
     let mut exponent = 0;
@@ -202,16 +203,17 @@ fn detect_near_decimals(
     Some(exponent)
 }
 
-/// Fills `ints` with the ordered bits of `values`. Values that are not finite are listed in
-/// `exception_rows` and repeat a neighbour's integer.
+/// Fills `ints` with integers that sort like the floats in `values`. Values that are not finite are
+/// listed in `exception_rows` and repeat a neighbour's integer.
 #[allow(clippy::cast_possible_truncation, reason = "columns have at most 2^16 rows")]
-fn convert_to_ordered_bits(values: &[f64], ints: &mut Vec<i64>, exception_rows: &mut Vec<u32>) {
+fn convert_floats_to_sortable_integers(values: &[f64], ints: &mut Vec<i64>, exception_rows: &mut Vec<u32>) {
     ints.clear();
     exception_rows.clear();
-    let mut last = values.iter().find(|v| v.is_finite()).map_or(0, |v| ordered_bits(v.to_bits()));
+    let mut last =
+        values.iter().find(|v| v.is_finite()).map_or(0, |v| float_bits_to_sortable_integer(v.to_bits()));
     for (row, value) in values.iter().enumerate() {
         if value.is_finite() {
-            last = ordered_bits(value.to_bits());
+            last = float_bits_to_sortable_integer(value.to_bits());
         } else {
             exception_rows.push(row as u32);
         }
@@ -222,12 +224,12 @@ fn convert_to_ordered_bits(values: &[f64], ints: &mut Vec<i64>, exception_rows: 
 /// Maps the bits of a float to an integer that sorts like the float. The mapping is its own
 /// inverse.
 #[inline]
-fn ordered_bits(bits: u64) -> i64 {
+fn float_bits_to_sortable_integer(bits: u64) -> i64 {
     let sign = bits.cast_signed() >> 63;
     (bits ^ sign.cast_unsigned() >> 1).cast_signed()
 }
 
-fn write_exceptions(exceptions: &[Exception], out: &mut Vec<u8>) {
+fn write_special_float_runs(exceptions: &[Exception], out: &mut Vec<u8>) {
     if exceptions.is_empty() {
         return;
     }
@@ -254,7 +256,7 @@ fn write_exceptions(exceptions: &[Exception], out: &mut Vec<u8>) {
     }
 }
 
-fn read_exceptions(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Exception>, ChunkError> {
+fn read_special_float_runs(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Exception>, ChunkError> {
     let runs = reader.read_bounded_len(count.min(reader.remaining_bytes()), "number of exceptions")?;
     let mut exceptions = Vec::with_capacity(runs);
     let mut end = 0usize;
@@ -290,7 +292,7 @@ pub(crate) fn decode(
     out: &mut Vec<f64>,
 ) -> Result<(), ChunkError> {
     if count == 0 {
-        return expect_empty(bytes);
+        return ensure_bytes_are_empty(bytes);
     }
 
     let tag = *bytes.first().ok_or(ChunkError::Truncated(0))?;
@@ -317,18 +319,19 @@ pub(crate) fn decode(
                     values.as_chunks().0[run.clone()].iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))),
                 );
             }
-            return reader.expect_end();
+            return reader.ensure_no_trailing_bytes();
         }
         _ => return Err(ChunkError::UnknownTag(tag)),
     }
 
     let header = pack::Header::read(&mut reader)?;
-    let exceptions = if header.has_exceptions { read_exceptions(&mut reader, count)? } else { Vec::new() };
+    let exceptions =
+        if header.has_exceptions { read_special_float_runs(&mut reader, count)? } else { Vec::new() };
     let mut start = out.len();
     out.reserve(rows);
 
-    // In a near-decimal column, the ULP distances follow the last mini-block, so an extra empty row
-    // range at `count` moves the reader there.
+    // In the near-decimal encoding, each value's distance from its decimal is stored after all
+    // packed integers. An extra empty row range at `count` moves the reader there.
     let runs_to_end = (header.tag == Tag::NearDecimal as u8)
         .then(|| [runs, std::slice::from_ref(&(count..count))].concat());
     let runs = runs_to_end.as_deref().unwrap_or(runs);
@@ -340,9 +343,9 @@ pub(crate) fn decode(
             return Err(ChunkError::Invalid("exponent"));
         }
         pack::decode(&header, &mut reader, (count, runs), |block| {
-            out.extend(
-                block.iter().map(|int| f64::from_bits(ordered_bits(int.cast_unsigned()).cast_unsigned())),
-            );
+            out.extend(block.iter().map(|int| {
+                f64::from_bits(float_bits_to_sortable_integer(int.cast_unsigned()).cast_unsigned())
+            }));
         })?;
     } else if header.exponent == 0 {
         pack::decode(&header, &mut reader, (count, runs), |block| {
@@ -362,8 +365,8 @@ pub(crate) fn decode(
         let mut values = out[start..].iter_mut();
         pack::decode(&header, &mut reader, (count, runs), |block| {
             for (distance, value) in block.iter().zip(values.by_ref()) {
-                let bits = ordered_bits(value.to_bits()).wrapping_add(*distance);
-                *value = f64::from_bits(ordered_bits(bits.cast_unsigned()).cast_unsigned());
+                let bits = float_bits_to_sortable_integer(value.to_bits()).wrapping_add(*distance);
+                *value = f64::from_bits(float_bits_to_sortable_integer(bits.cast_unsigned()).cast_unsigned());
             }
         })?;
     }
@@ -376,5 +379,5 @@ pub(crate) fn decode(
         }
         start += rows.len();
     }
-    if rows == count { reader.expect_end() } else { Ok(()) }
+    if rows == count { reader.ensure_no_trailing_bytes() } else { Ok(()) }
 }

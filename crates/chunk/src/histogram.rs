@@ -22,7 +22,7 @@ use std::sync::Arc;
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
-use crate::bytes::{Reader, expect_empty, push_varint, push_zigzag};
+use crate::bytes::{Reader, ensure_bytes_are_empty, push_varint, push_zigzag_varint};
 use crate::{ChunkError, Encoder, decode_timestamps, decode_values};
 
 /// The limit on the total spans and buckets of all rows in the columnar encoding. Beyond it,
@@ -41,7 +41,8 @@ pub(crate) fn encode<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[
     let mut layouts: Vec<&Histogram> = Vec::new();
     let mut layout_indices = Vec::with_capacity(borrowed.len());
     for histogram in &borrowed {
-        // Search from the end, because a row nearly always has the layout of the previous row.
+        // Search from the end, because a histogram nearly always has the bucket layout of the
+        // previous one.
         let existing = layouts.iter().rposition(|layout| have_same_layout(layout, histogram));
         layout_indices.push(existing.unwrap_or_else(|| {
             layouts.push(histogram);
@@ -184,7 +185,7 @@ fn write_layout(histogram: &Histogram, out: &mut Vec<u8>) {
     for spans in [&histogram.positive_spans, &histogram.negative_spans] {
         push_varint(out, spans.len() as u64);
         for span in spans {
-            push_zigzag(out, i64::from(span.offset));
+            push_zigzag_varint(out, i64::from(span.offset));
             push_varint(out, u64::from(span.length));
         }
     }
@@ -251,7 +252,7 @@ fn decode_reset_hint(number: i64) -> Result<ResetHint, ChunkError> {
 
 pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<Arc<Histogram>>) -> Result<(), ChunkError> {
     if count == 0 {
-        return expect_empty(bytes);
+        return ensure_bytes_are_empty(bytes);
     }
     let mut reader = Reader::new(bytes);
     match reader.read_u8()? {
@@ -263,7 +264,7 @@ pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<Arc<Histogram>>) 
         }
         kind => return Err(ChunkError::UnknownTag(kind)),
     }
-    reader.expect_end()
+    reader.ensure_no_trailing_bytes()
 }
 
 fn decode_single_histogram(reader: &mut Reader<'_>) -> Result<Histogram, ChunkError> {

@@ -131,7 +131,7 @@ pub fn decode_row_ranges(
 /// some of them.
 pub fn decode_timestamps(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), ChunkError> {
     if check_row_count(count)? == 0 {
-        return bytes::expect_empty(bytes);
+        return bytes::ensure_bytes_are_empty(bytes);
     }
 
     let mut reader = bytes::Reader::new(bytes);
@@ -147,7 +147,7 @@ pub fn decode_timestamps(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Resu
     pack::decode(&header, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| {
         out.extend_from_slice(block)
     })?;
-    reader.expect_end()
+    reader.ensure_no_trailing_bytes()
 }
 
 /// Decodes a column of `count` histograms and appends them to `out`. After an error, `out` may hold

@@ -20,7 +20,7 @@ use std::ops::Range;
 
 use crate::ChunkError;
 use crate::bits::{self, BLOCK_LEN, Block};
-use crate::bytes::{Reader, push_varint, push_zigzag, unzigzag, zigzag};
+use crate::bytes::{Reader, push_varint, push_zigzag_varint, unzigzag, zigzag};
 
 /// How the packed residuals are derived from the column's values, after division by the divisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,8 +201,8 @@ impl Candidate {
         eights.iter().map(|eight| 8 * length(eight)).sum::<u32>() + length(rest) * rest.len() as u32
     }
 
-    /// Chooses the encoding of every mini-block and returns their total size in bytes, including
-    /// the bitmap.
+    /// Chooses the encoding of every mini-block (up to 32 integers) and returns their total size in
+    /// bytes, including the bitmap of blocks that are not all zeros.
     fn choose_block_encodings(&mut self) -> usize {
         self.plans.clear();
         let mut bytes = 0;
@@ -211,11 +211,11 @@ impl Candidate {
             bytes += usize::from(plan.bytes);
             self.plans.push(plan);
         }
-        bytes + bitmap_len(self.plans.len())
+        bytes + mini_block_bitmap_bytes(self.plans.len())
     }
 }
 
-fn bitmap_len(blocks: usize) -> usize {
+fn mini_block_bitmap_bytes(blocks: usize) -> usize {
     if blocks < 2 { 0 } else { blocks.div_ceil(8) }
 }
 
@@ -227,8 +227,8 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    /// Appends the packed column of the non-empty `values` to `out`, with `tag`, `exponent` and the
-    /// encoded `exceptions`.
+    /// Bit-packs the non-empty `values` and appends them to `out`, after a header with the caller's
+    /// `tag` and `exponent` (four bits each) and the already encoded `exceptions`.
     pub(crate) fn encode(
         &mut self,
         values: &[i64],
@@ -239,7 +239,7 @@ impl Packer {
     ) {
         debug_assert!(tag < 16 && exponent < 16, "tag and exponent have four bits each");
         let (first, min, divisor) = self.subtract_minimum_and_divide_by_gcd(values);
-        self.compute_residuals();
+        self.compute_residuals_for_each_delta_encoding();
 
         // Compute the exact size only for the two delta kinds with the smallest estimates.
         let mut estimates = [(u32::MAX, 0); 4];
@@ -275,13 +275,13 @@ impl Packer {
             push_varint(out, divisor);
         }
         if matches!(kind, DeltaKind::DeltaAboveMinimum | DeltaKind::DeltaOfDelta) {
-            push_zigzag(out, chosen.parameter);
+            push_zigzag_varint(out, chosen.parameter);
         }
         out.extend_from_slice(exceptions);
 
         if chosen.plans.len() >= 2 {
             let bitmap = out.len();
-            out.resize(bitmap + bitmap_len(chosen.plans.len()), 0);
+            out.resize(bitmap + mini_block_bitmap_bytes(chosen.plans.len()), 0);
             for (i, plan) in chosen.plans.iter().enumerate() {
                 out[bitmap + i / 8] |= u8::from(plan.bytes > 0) << (i % 8);
             }
@@ -344,7 +344,7 @@ impl Packer {
             if value == 0 || divisor != 0 && value.is_multiple_of(divisor) {
                 continue;
             }
-            divisor = odd_gcd(value >> value.trailing_zeros(), divisor);
+            divisor = gcd_of_odd_numbers(value >> value.trailing_zeros(), divisor);
             if divisor == 1 {
                 break;
             }
@@ -352,8 +352,9 @@ impl Packer {
         divisor.max(1)
     }
 
-    /// Computes the residuals of the values in `scaled` for every kind of delta.
-    fn compute_residuals(&mut self) {
+    /// Computes the residuals (the integers that get bit-packed) of the values in `scaled`, once
+    /// for each candidate delta encoding.
+    fn compute_residuals_for_each_delta_encoding(&mut self) {
         let scaled = &self.scaled[..];
         let [from_minimum, deltas, above_minimum, delta_of_deltas] = &mut self.candidates;
         for candidate in [&mut *from_minimum, &mut *deltas, &mut *above_minimum, &mut *delta_of_deltas] {
@@ -381,7 +382,7 @@ impl Packer {
 }
 
 /// Returns the greatest common divisor of `a` and `b`. `a` must be odd, and `b` odd or 0.
-fn odd_gcd(mut a: u64, mut b: u64) -> u64 {
+fn gcd_of_odd_numbers(mut a: u64, mut b: u64) -> u64 {
     while b != 0 {
         (a, b) = (b, a % b);
         b >>= b.trailing_zeros().min(63);
@@ -455,7 +456,7 @@ impl<'a> PackedBlock<'a> {
         Ok(Self { width, bits, patches, positions, patch_width, patch_bits })
     }
 
-    fn unpack(&self, count: usize, out: &mut Block) -> Result<(), ChunkError> {
+    fn unpack_integers_with_outliers(&self, count: usize, out: &mut Block) -> Result<(), ChunkError> {
         match self.width {
             0 => out.fill(0),
             width => bits::unpack_bits(self.bits, count, width, out),
@@ -494,7 +495,7 @@ pub(crate) fn decode(
     let implicit = header.kind.implicit_value_count();
     let packed = count.checked_sub(implicit).ok_or(ChunkError::Invalid("number of rows"))?;
     let blocks = packed.div_ceil(BLOCK_LEN);
-    let bitmap = reader.read_bytes(bitmap_len(blocks))?;
+    let bitmap = reader.read_bytes(mini_block_bitmap_bytes(blocks))?;
 
     let mut sink = |runs: &[Range<usize>], first: usize, ints: &[i64]| {
         for run in runs.iter().take_while(|run| run.start < first + ints.len()) {
@@ -539,7 +540,7 @@ pub(crate) fn decode(
             continue;
         };
 
-        packed.unpack(len, &mut words)?;
+        packed.unpack_integers_with_outliers(len, &mut words)?;
         let sum = |decode_word: fn(u64) -> i64| {
             words[..len].iter().fold(0i64, |sum, word| sum.wrapping_add(decode_word(*word)))
         };
@@ -602,7 +603,7 @@ mod tests {
                 out.extend_from_slice(block)
             })
             .unwrap();
-            reader.expect_end().unwrap();
+            reader.ensure_no_trailing_bytes().unwrap();
             assert_eq!(out, values[rows]);
         }
         bytes.len()

@@ -47,7 +47,7 @@ fn assert_floats_round_trip(values: &[f64]) -> (Tag, usize) {
 }
 
 #[test]
-fn the_encoding_matches_the_kind_of_values() {
+fn float_encoding_is_chosen_by_value_pattern() {
     let stale = model::stale_nan();
     assert_eq!(assert_floats_round_trip(&[]), (Tag::Constant, 0));
     assert_eq!(assert_floats_round_trip(&[0.0; 480]), (Tag::Constant, 1));

@@ -244,7 +244,7 @@ fn parse_key_value_pairs(texts: Vec<String>, kind: &str) -> Result<Map<String, V
     let mut pairs = Map::new();
     for text in texts {
         let matcher = alert::parse_matcher(&text)?;
-        if matcher.op() != MatchOp::Equal {
+        if matcher.match_op() != MatchOp::Equal {
             return Err(format!("{kind} must be specified as key=value pairs"));
         }
         pairs.insert(matcher.name().to_owned(), matcher.value().into());

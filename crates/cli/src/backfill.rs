@@ -115,7 +115,8 @@ async fn backfill_rules(command: Backfill) -> Result<(), String> {
             // Global rules use a separate parameter, so that an older server does not backfill them
             // as local rules.
             let rules = (if command.global { "global_rules" } else { "rules" }, text.as_str());
-            let summary = request_backfill(&server, &name, rules, command.interval, from, until).await?;
+            let summary =
+                send_rule_backfill_request(&server, &name, rules, command.interval, from, until).await?;
 
             let count = |key: &str| summary[key].as_u64().unwrap_or_default();
             let samples = count("samples");
@@ -136,7 +137,7 @@ async fn backfill_rules(command: Backfill) -> Result<(), String> {
     Ok(())
 }
 
-async fn request_backfill(
+async fn send_rule_backfill_request(
     server: &Server,
     file: &str,
     rules: (&str, &str),

@@ -161,7 +161,7 @@ fn check_config_file(
         Ok(loaded) => loaded,
         Err(error) => {
             report.add_failure(&error.to_string());
-            report.add_line("");
+            report.add_output_line("");
             return report;
         }
     };
@@ -180,7 +180,7 @@ fn check_config_file(
         if let Some(file) = loaded.isobar.alertmanager_file.as_deref().filter(exists) {
             let extras = loaded.isobar.alerting.clone();
             match config::alertmanager::load_config(Some(file), &[])
-                .and_then(|(config, _)| config.with_extras(extras))
+                .and_then(|(config, _)| config.with_receiver_extensions(extras))
             {
                 Ok(config) => {
                     config
@@ -188,7 +188,7 @@ fn check_config_file(
                         .iter()
                         .for_each(|setting| report.report_inactive_setting(setting));
                     for warning in &config.warnings {
-                        report.add_line(&format!("  WARNING: {}:{warning}", file.display()));
+                        report.add_output_line(&format!("  WARNING: {}:{warning}", file.display()));
                     }
                 }
                 Err(error) => report.add_failure(&error),
@@ -200,19 +200,19 @@ fn check_config_file(
         rule_files = check_referenced_files(&loaded, is_optional, &mut report);
         match loaded.check_slo_files(parser) {
             Ok(warnings) => {
-                warnings.iter().for_each(|warning| report.add_line(&format!("  WARNING: {warning}")))
+                warnings.iter().for_each(|warning| report.add_output_line(&format!("  WARNING: {warning}")))
             }
             Err(error) => report.add_failure(&error),
         }
         for file in loaded.isobar.ui.read_dashboard_files() {
-            if let Err(error) = file.parse_summary() {
-                report.add_line(&format!("  WARNING: dashboard {}: {error}", file.source));
+            if let Err(error) = file.parse_dashboard_summary() {
+                report.add_output_line(&format!("  WARNING: dashboard {}: {error}", file.source));
             }
         }
 
         let (problems, warnings) = config::check_targets(&loaded);
         for warning in warnings {
-            report.add_line(&format!("  WARNING: {warning}"));
+            report.add_output_line(&format!("  WARNING: {warning}"));
         }
         for problem in problems {
             report.add_failure(&problem);
@@ -220,7 +220,7 @@ fn check_config_file(
     }
 
     for warning in &loaded.warnings {
-        report.add_line(&format!("  WARNING: {warning}"));
+        report.add_output_line(&format!("  WARNING: {warning}"));
     }
     for setting in &loaded.unsupported {
         report.add_failure(setting);
@@ -228,9 +228,10 @@ fn check_config_file(
     loaded.inactive_keys.iter().for_each(|setting| report.report_inactive_setting(setting));
 
     if report.is_valid {
-        report.add_line(&format!(" SUCCESS: {} is valid prometheus config file syntax", path.display()));
+        report
+            .add_output_line(&format!(" SUCCESS: {} is valid prometheus config file syntax", path.display()));
     }
-    report.add_line("");
+    report.add_output_line("");
 
     for file in rule_files {
         check_rule_file(&file, options, parser, &mut report);
@@ -239,12 +240,14 @@ fn check_config_file(
         match loaded.load_rules(parser) {
             Ok((_, groups)) => {
                 for warning in collect_rule_warnings(&loaded, groups, parser) {
-                    report.add_line(&format!("  WARNING: {warning}"));
+                    report.add_output_line(&format!("  WARNING: {warning}"));
                 }
             }
             // The error is only a warning with `--ignore-unknown-fields`: rules are loaded here as
             // a server loads them, and a server rejects unknown fields.
-            Err(error) if options.ignore_unknown_fields => report.add_line(&format!("  WARNING: {error}")),
+            Err(error) if options.ignore_unknown_fields => {
+                report.add_output_line(&format!("  WARNING: {error}"))
+            }
             Err(error) => report.add_failure(&error),
         }
     }
@@ -273,7 +276,7 @@ fn collect_rule_warnings(
         }
     }
 
-    warnings.extend(ruler::retention_warnings(&groups));
+    warnings.extend(ruler::warnings_for_rules_reading_expired_inputs(&groups));
     warnings
 }
 
@@ -308,7 +311,7 @@ fn check_referenced_files(
 ) -> Vec<PathBuf> {
     let report_missing = |report: &mut CheckReport, file: &Path, message: &str| {
         if is_optional(file) {
-            report.add_line(&format!("  WARNING: {message}"))
+            report.add_output_line(&format!("  WARNING: {message}"))
         } else {
             report.add_failure(message)
         }
@@ -339,19 +342,19 @@ fn check_referenced_files(
     }
 
     if !rule_files.is_empty() {
-        report.add_line(&format!("  SUCCESS: {} rule files found", rule_files.len()));
+        report.add_output_line(&format!("  SUCCESS: {} rule files found", rule_files.len()));
     }
     rule_files
 }
 
 impl CheckReport {
-    fn add_line(&mut self, line: &str) {
+    fn add_output_line(&mut self, line: &str) {
         // Writing into a String cannot fail.
         let _ = writeln!(self.stdout, "{line}");
     }
 
     fn report_inactive_setting(&mut self, setting: &str) {
-        self.add_line(&format!("  NOTE: {setting} is accepted but has no effect yet"));
+        self.add_output_line(&format!("  NOTE: {setting} is accepted but has no effect yet"));
     }
 
     fn add_failure(&mut self, message: &str) {

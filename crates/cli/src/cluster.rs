@@ -341,7 +341,8 @@ async fn recover_stopped_node(data_dir: &Path, accept_data_loss: bool) -> Result
 
     crate::logging::init_logging("warn", "logfmt");
     let config = ReplicationConfig { data_dir: data_dir.to_path_buf(), ..ReplicationConfig::default() };
-    let recovered = tokio::task::spawn_blocking(move || Replication::recover_offline(&config)).await;
+    let recovered =
+        tokio::task::spawn_blocking(move || Replication::recover_as_single_node_cluster(&config)).await;
     let steps = recovered.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     Ok(steps.iter().map(|line| format!("{line}\n")).collect())
 }

@@ -153,7 +153,7 @@ async fn dump_samples(command: Dump, start: i64, end: i64) -> Result<(), String>
             while let Some(batch) =
                 reader.read_next_batch().await.map_err(|error| format!("failed to read {name}: {error}"))?
             {
-                dump_batch(&mut writer, &batch, &selectors[..index])?;
+                write_series_batch_to_dump(&mut writer, &batch, &selectors[..index])?;
                 if last_progress.elapsed() >= PROGRESS_INTERVAL {
                     last_progress = Instant::now();
                     let name = escape_for_terminal(name);
@@ -179,7 +179,7 @@ fn format_write_error(error: &std::io::Error) -> String {
 }
 
 /// Writes the series of `batch`, except those that were written for one of the `earlier` selectors.
-fn dump_batch(
+fn write_series_batch_to_dump(
     writer: &mut DumpWriter<impl Write>,
     batch: &WriteBatch,
     earlier: &[Selector],
@@ -207,14 +207,14 @@ async fn fetch_metric_names(
     limit: Option<usize>,
 ) -> Result<Vec<String>, String> {
     let mut form = Form::default();
-    form.add_param("own", "true");
-    form.add_param("start", &format_ms_as_seconds(start));
-    form.add_param("end", &format_ms_as_seconds(end));
+    form.append_form_parameter("own", "true");
+    form.append_form_parameter("start", &format_ms_as_seconds(start));
+    form.append_form_parameter("end", &format_ms_as_seconds(end));
     if !selector.matchers.is_empty() {
-        form.add_param("match[]", &selector.text);
+        form.append_form_parameter("match[]", &selector.text);
     }
     if let Some(limit) = limit {
-        form.add_param("limit", &limit.to_string());
+        form.append_form_parameter("limit", &limit.to_string());
     }
 
     let format_error = |reason: &str| format!("failed to list the metrics: {reason}");
@@ -250,8 +250,8 @@ struct MetricReader<'a> {
     matchers: Vec<Matcher>,
     /// The first timestamp that has not been read.
     from: i64,
-    /// The approximate time of the oldest sample. Hardly any data is expected before it, so the
-    /// time range before it does not count towards the window length.
+    /// The approximate time of the metric's oldest sample. Hardly any data is expected before it,
+    /// so earlier time does not count towards the length of a remote read window.
     data_start: i64,
     end: i64,
     window_ms: i64,
@@ -273,7 +273,7 @@ impl MetricReader<'_> {
         while self.from <= self.end {
             let begin = self.from.max(self.data_start).min(self.end);
             let until = begin.saturating_add(self.window_ms - 1).min(self.end);
-            match self.remote_read_range(TimeRange::closed(self.from, until)).await {
+            match self.remote_read_range(TimeRange::from_inclusive_bounds(self.from, until)).await {
                 Ok(response) => {
                     let bytes = response.batch.buffer.len() as i64;
                     if !has_shrunk && bytes * 2 * WINDOW_FACTOR < MAX_RESPONSE_BYTES as i64 {

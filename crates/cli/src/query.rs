@@ -203,9 +203,9 @@ async fn run_query(query: &QueryKind, json: bool, now_ms: i64) -> Result<QueryOu
     let mut form = Form::default();
     let (server, path, method) = match query {
         QueryKind::Instant { server, expr, time } => {
-            form.add_param("query", expr);
+            form.append_form_parameter("query", expr);
             let eval_time = parse_time_or_default(time.as_deref(), now_ms, "evaluation time")?;
-            form.add_param("time", &format_ms_as_seconds(eval_time));
+            form.append_form_parameter("time", &format_ms_as_seconds(eval_time));
             (server, "query".to_owned(), Method::POST)
         }
         QueryKind::Range { server, expr, start, end, step } => {
@@ -218,10 +218,10 @@ async fn run_query(query: &QueryKind, json: bool, now_ms: i64) -> Result<QueryOu
                 Some(text) => time::parse_duration(text).map_err(|e| format!("error parsing step: {e}"))?,
                 None => ((end - start) / 1000 / 250).max(1) * 1000,
             };
-            form.add_param("query", expr);
-            form.add_param("start", &format_ms_as_seconds(start));
-            form.add_param("end", &format_ms_as_seconds(end));
-            form.add_param("step", &format_ms_as_seconds(step_ms));
+            form.append_form_parameter("query", expr);
+            form.append_form_parameter("start", &format_ms_as_seconds(start));
+            form.append_form_parameter("end", &format_ms_as_seconds(end));
+            form.append_form_parameter("step", &format_ms_as_seconds(step_ms));
             (server, "query_range".to_owned(), Method::POST)
         }
         QueryKind::Series { server, selectors, range } => {
@@ -258,13 +258,13 @@ impl Form {
         now_ms: i64,
     ) -> Result<(), String> {
         for selector in selectors {
-            self.add_param("match[]", selector);
+            self.append_form_parameter("match[]", selector);
         }
         let start =
             parse_time_or_default(range.start.as_deref(), now_ms - DEFAULT_RANGE_OFFSET_MS, "start time")?;
         let end = parse_time_or_default(range.end.as_deref(), now_ms + DEFAULT_RANGE_OFFSET_MS, "end time")?;
-        self.add_param("start", &format_ms_as_seconds(start));
-        self.add_param("end", &format_ms_as_seconds(end));
+        self.append_form_parameter("start", &format_ms_as_seconds(start));
+        self.append_form_parameter("end", &format_ms_as_seconds(end));
         Ok(())
     }
 }
@@ -349,8 +349,8 @@ mod tests {
         );
 
         let mut form = Form::default();
-        form.add_param("match[]", "up{a=\"é\"}");
-        form.add_param("start", &format_ms_as_seconds(1_500));
+        form.append_form_parameter("match[]", "up{a=\"é\"}");
+        form.append_form_parameter("start", &format_ms_as_seconds(1_500));
         assert_eq!(form.0, "match%5B%5D=up%7Ba%3D%22%C3%A9%22%7D&start=1.5");
     }
 }

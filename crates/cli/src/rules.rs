@@ -273,12 +273,12 @@ impl Engine for LocalEngine {
                 QueryBudget::new(MAX_QUERY_MEMORY_BYTES),
             )
         };
-        let result =
-            evaluate(&tree, StepGrid::instant(time), data, &context).map_err(|error| error.to_string())?;
+        let result = evaluate(&tree, StepGrid::for_instant_query(time), data, &context)
+            .map_err(|error| error.to_string())?;
         to_instant_vector(result.value).map_err(|error| error.message)
     }
 
     fn combine_histograms(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
-        histograms::add_or_subtract(a, b, subtract).map_err(|error| error.to_string())
+        histograms::add_or_subtract_histograms(a, b, subtract).map_err(|error| error.to_string())
     }
 }

@@ -73,7 +73,7 @@ pub fn run_tsdb_command(args: &[String]) -> ExitCode {
 
     crate::logging::init_logging("warn", "logfmt");
     let config = ReplicationConfig { data_dir: dir.into(), ..ReplicationConfig::default() };
-    match Replication::salvage(&config) {
+    match Replication::salvage_corrupt_wal(&config) {
         Ok(lines) if lines.is_empty() => {
             println!("no corruption found");
             ExitCode::SUCCESS

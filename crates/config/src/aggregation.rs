@@ -28,10 +28,12 @@ pub(crate) fn read_aggregations(block: &mut Section<'_>, retention: &[RetentionR
                 let shares_selector =
                     old.selectors.iter().any(|(_, a)| new.selectors.iter().any(|(_, b)| a == b));
                 old.tenant == new.tenant
-                    && (old.name == new.name || old.name_suffix() == new.name_suffix() && shares_selector)
+                    && (old.name == new.name
+                        || old.output_metric_name_suffix() == new.output_metric_name_suffix()
+                            && shares_selector)
             };
             if let Some(index) = entries.iter().position(collides) {
-                item.report_problem(
+                item.report_validation_error(
                     "match",
                     format!("entry {} has the same name, or the same match, interval and labels", index + 1),
                 );
@@ -40,13 +42,13 @@ pub(crate) fn read_aggregations(block: &mut Section<'_>, retention: &[RetentionR
                 item.reader.report_warning(item.value_position("keep_input_for"), &warning);
             }
             entries.push(new);
-            item.finish()
+            item.into_effective_config()
         },
     );
 
     let ids: Vec<_> = entries
         .iter()
-        .map(|entry| (entry.tenant.clone(), entry.name_suffix(), entry.output_settings_hash()))
+        .map(|entry| (entry.tenant.clone(), entry.output_metric_name_suffix(), entry.output_settings_hash()))
         .collect();
     for (position, entry) in entries.iter_mut().enumerate() {
         let others = ids.iter().enumerate().filter(|(other, (tenant, suffix, _))| {
@@ -59,12 +61,14 @@ pub(crate) fn read_aggregations(block: &mut Section<'_>, retention: &[RetentionR
     let is_upstream = |entry: &Aggregation, other: &Aggregation| {
         // Two aggregations that read each other's output must not wait for each other, so neither
         // counts as upstream.
-        entry.tenant == other.tenant && entry.reads_output_of(other) && !other.reads_output_of(entry)
+        entry.tenant == other.tenant
+            && entry.reads_output_of_aggregation(other)
+            && !other.reads_output_of_aggregation(entry)
     };
     for position in 0..entries.len() {
         let upstream = entries.iter().filter(|other| is_upstream(&entries[position], other));
         entries[position].upstream =
-            upstream.map(|other| (other.name_suffix(), other.output_settings_hash())).collect();
+            upstream.map(|other| (other.output_metric_name_suffix(), other.output_settings_hash())).collect();
     }
     entries
 }
@@ -73,20 +77,20 @@ fn read_aggregation(item: &mut Section<'_>) -> Aggregation {
     let normalize_labels = |labels: Vec<String>| {
         Vec::from_iter(BTreeSet::from_iter(labels).into_iter().filter(|name| name != METRIC_NAME))
     };
-    let (outputs, quantiles) = read_outputs(item);
+    let (outputs, quantiles) = read_aggregation_outputs(item);
     let mut aggregation = Aggregation {
         name: item.read_text("name").unwrap_or_default(),
-        tenant: item
-            .read_text("tenant")
-            .and_then(|name| TenantId::new(&name).map_err(|error| item.report_problem("tenant", error)).ok()),
-        selectors: read_selectors(item),
+        tenant: item.read_text("tenant").and_then(|name| {
+            TenantId::new(&name).map_err(|error| item.report_validation_error("tenant", error)).ok()
+        }),
+        selectors: read_aggregation_match_selectors(item),
         interval: item.read_raw_duration("interval").unwrap_or(0),
         interval_text: item.read_text("interval").unwrap_or_default(),
-        by: Some(item.read_texts("by")).filter(|labels| !labels.is_empty()).map(normalize_labels),
-        without: normalize_labels(item.read_texts("without")),
-        drop_input_labels: normalize_labels(item.read_texts("drop_input_labels")),
-        input_relabeling: read_relabeling(item, "input_relabel_configs"),
-        output_relabeling: read_relabeling(item, "output_relabel_configs"),
+        by: Some(item.read_text_list("by")).filter(|labels| !labels.is_empty()).map(normalize_labels),
+        without: normalize_labels(item.read_text_list("without")),
+        drop_input_labels: normalize_labels(item.read_text_list("drop_input_labels")),
+        input_relabeling: read_aggregation_relabel_rules(item, "input_relabel_configs"),
+        output_relabeling: read_aggregation_relabel_rules(item, "output_relabel_configs"),
         outputs,
         quantiles,
         delay: item.read_duration_or("delay", 30_000),
@@ -100,23 +104,23 @@ fn read_aggregation(item: &mut Section<'_>) -> Aggregation {
     };
 
     if aggregation.interval < 1000 {
-        item.report_problem("interval", "an aggregation requires an interval of at least 1s");
+        item.report_validation_error("interval", "an aggregation requires an interval of at least 1s");
     }
     if aggregation.by.is_some() && !aggregation.without.is_empty() {
-        item.report_problem("without", "at most one of by and without may be configured");
+        item.report_validation_error("without", "at most one of by and without may be configured");
     }
 
     // `enable_windows` is accepted and ignored: a sample is always aggregated in the interval that
     // contains its timestamp.
     item.read_bool("enable_windows");
     if item.read_bool("keep_metric_names") == Some(true) {
-        item.report_problem(
+        item.report_validation_error(
             "keep_metric_names",
             format!("keep_metric_names is not supported: {SAME_NAME_REASON}"),
         );
     }
     if aggregation.output_reuses_input_name() {
-        item.report_problem(
+        item.report_validation_error(
             "output_relabel_configs",
             format!("an output must not get the name of its input: {SAME_NAME_REASON}"),
         );
@@ -130,7 +134,7 @@ fn read_aggregation(item: &mut Section<'_>) -> Aggregation {
     let filter = actions
         .find(|action| matches!(action, Action::Keep | Action::Drop | Action::KeepEqual | Action::DropEqual));
     if let Some(action) = filter.filter(|_| aggregation.keep_input_for > 0) {
-        item.report_problem(
+        item.report_validation_error(
             "keep_input_for",
             format!("keep_input_for would delete the series that the relabel action {action} leaves without an output; filter them in match"),
         );
@@ -139,23 +143,24 @@ fn read_aggregation(item: &mut Section<'_>) -> Aggregation {
     if aggregation.name.is_empty() {
         aggregation.name =
             aggregation.selectors.iter().map(|(text, _)| text.as_str()).collect::<Vec<_>>().join(", ")
-                + &aggregation.name_suffix();
+                + &aggregation.output_metric_name_suffix();
     }
     aggregation
 }
 
-fn read_relabeling(item: &mut Section<'_>, key: &str) -> Vec<model::relabel::Rule> {
+fn read_aggregation_relabel_rules(item: &mut Section<'_>, key: &str) -> Vec<model::relabel::Rule> {
     crate::relabel::read_relabel_rules(item, key, "relabeling rule in an aggregation", NameScheme::Utf8)
 }
 
-fn read_selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
+fn read_aggregation_match_selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
     let is_list = item.get("match").is_some_and(|node| matches!(node.kind, Kind::List(_)));
-    let mut texts = if is_list { item.read_texts("match") } else { Vec::from_iter(item.read_text("match")) };
+    let mut texts =
+        if is_list { item.read_text_list("match") } else { Vec::from_iter(item.read_text("match")) };
     if texts.is_empty() {
         if item.keys_matching(|key| key == "match").is_empty() {
             texts.push("{}".to_owned());
         } else {
-            item.report_problem("match", "match is empty; omit it to aggregate all series");
+            item.report_validation_error("match", "match is empty; omit it to aggregate all series");
         }
     }
 
@@ -171,7 +176,7 @@ fn read_selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
         }
         let parsed = promql::parse(&text, &options).and_then(|_| promql::parse_selector(&text, &options));
         let matchers = parsed.map_err(|error| {
-            item.report_problem("match", format!("invalid selector in an aggregation: {error}"))
+            item.report_validation_error("match", format!("invalid selector in an aggregation: {error}"))
         });
         Some((text, matchers.ok()?))
     };
@@ -180,8 +185,8 @@ fn read_selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
 
 /// Reads the `outputs` list of a stream aggregation. Returns the outputs and the arguments of
 /// `quantiles(…)`.
-fn read_outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
-    let mut names = item.read_texts("outputs");
+fn read_aggregation_outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
+    let mut names = item.read_text_list("outputs");
     let mut quantiles = Vec::new();
     for name in names.iter_mut().filter(|name| name.starts_with("quantiles")) {
         let arguments =
@@ -189,7 +194,7 @@ fn read_outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
         let phi = |text: &str| text.trim().parse::<f64>().ok().filter(|phi| (0.0..=1.0).contains(phi));
         match arguments.split(',').map(phi).collect::<Option<Vec<f64>>>() {
             Some(values) => quantiles.extend(values),
-            None => item.report_problem(
+            None => item.report_validation_error(
                 "outputs",
                 format!("{name:?} needs numbers from 0 to 1, as in \"quantiles(0.5, 0.99)\""),
             ),
@@ -201,12 +206,12 @@ fn read_outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
 
     let supported = AggregationOutput::ALL.map(|(_, name)| name);
     if let Some(unknown) = names.iter().find(|name| !supported.contains(&name.as_str())) {
-        item.report_problem(
+        item.report_validation_error(
             "outputs",
             format!("unsupported output {unknown:?}; supported are {}", supported.join(", ")),
         );
     } else if names.is_empty() {
-        item.report_problem("outputs", "an aggregation requires outputs");
+        item.report_validation_error("outputs", "an aggregation requires outputs");
     }
 
     let configured = AggregationOutput::ALL
@@ -218,7 +223,7 @@ fn read_outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
 #[cfg(test)]
 mod tests {
     fn load_aggregations(entries: &str) -> Result<Vec<ruler::Aggregation>, String> {
-        let loaded = crate::load_str(
+        let loaded = crate::load_config_from_str(
             &format!("isobar: {{stream_aggregation: [{entries}]}}"),
             "f",
             "".as_ref(),
@@ -253,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_may_match_all_series() {
+    fn aggregation_selector_may_match_all_series() {
         let selector = |key: &str| {
             let entries =
                 load_aggregations(&format!("{{{key} interval: 1m, outputs: [last, 'quantiles(0.9,0.5)']}}"))

@@ -11,35 +11,35 @@ const DEFAULT_FALLBACK_AFTER_MS: i64 = 120_000;
 
 /// Reads `isobar.alerting`. The receiver names are validated later, against the Alertmanager
 /// configuration.
-pub(crate) fn read_alerting_extras(block: &mut Section<'_>) -> Extras {
+pub(crate) fn read_receiver_fallback_and_delivery_config(block: &mut Section<'_>) -> Extras {
     let mut extras = Extras { fallback_after: DEFAULT_FALLBACK_AFTER_MS, ..Extras::default() };
     let Some(mut section) = block.subsection("alerting") else { return extras };
 
     if let Some(mut fallback) = section.subsection("fallback") {
         extras.fallback_after = fallback.read_duration_or("after", DEFAULT_FALLBACK_AFTER_MS);
         for name in fallback.keys_matching(|name| name != "after") {
-            let fallback_receivers = fallback.read_texts(name);
+            let fallback_receivers = fallback.read_text_list(name);
             if fallback_receivers.is_empty() {
-                fallback.report_problem(name, format!("{name:?} lists no fallback receiver"));
+                fallback.report_validation_error(name, format!("{name:?} lists no fallback receiver"));
             }
             extras.fallback.insert(name.to_owned(), fallback_receivers);
         }
-        let out = fallback.finish();
-        section.put_effective("fallback", out);
+        let out = fallback.into_effective_config();
+        section.record_effective_value("fallback", out);
     }
 
     if let Some(mut delivery) = section.subsection("delivery") {
         for name in delivery.keys_matching(|_| true) {
-            let mode = delivery.read_one_of(name, &["fail_open", "no_duplicate"]);
+            let mode = delivery.read_enum_string(name, &["fail_open", "no_duplicate"]);
             if mode.as_deref() == Some("no_duplicate") {
                 extras.no_duplicate.insert(name.to_owned());
             }
         }
-        let out = delivery.finish();
-        section.put_effective("delivery", out);
+        let out = delivery.into_effective_config();
+        section.record_effective_value("delivery", out);
     }
 
-    let out = section.finish();
-    block.put_effective("alerting", out);
+    let out = section.into_effective_config();
+    block.record_effective_value("alerting", out);
     extras
 }

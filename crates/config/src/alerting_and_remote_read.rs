@@ -18,7 +18,7 @@ pub(crate) fn read_alerting_remote_read_and_tracing(
     scheme: NameScheme,
 ) -> AlertingSection {
     for key in ["remote_read", "tracing"] {
-        top.mark_key_inactive(key);
+        top.record_key_without_effect(key);
     }
     let config = read_alerting_section(top, scheme);
     validate_remote_read(top);
@@ -42,12 +42,12 @@ fn read_alerting_section(top: &mut Section<'_>, scheme: NameScheme) -> AlertingS
         if let Some(version) = item.read_raw_text("api_version")
             && !["", "v2"].contains(&version.as_str())
         {
-            item.report_problem(
+            item.report_validation_error(
                 "api_version",
                 format!("expected Alertmanager api version to be one of [v2] but got {version}"),
             );
         }
-        item.put_effective("api_version", EffectiveValue::Text("v2".into()));
+        item.record_effective_value("api_version", EffectiveValue::Text("v2".into()));
 
         let relabel =
             read_relabel_rules(&mut item, "relabel_configs", "Alertmanager target relabeling rule", scheme);
@@ -69,11 +69,11 @@ fn read_alerting_section(top: &mut Section<'_>, scheme: NameScheme) -> AlertingS
             alert_relabel,
             discovery,
         });
-        item.finish()
+        item.into_effective_config()
     });
 
-    let effective = alerting.finish();
-    top.put_effective("alerting", effective);
+    let effective = alerting.into_effective_config();
+    top.record_effective_value("alerting", effective);
     config
 }
 
@@ -85,30 +85,33 @@ fn validate_remote_read(top: &mut Section<'_>) {
         item.read_number_or("chunked_read_limit", 50_000_000);
         read_secret_headers(&mut item);
         item.read_bool_or_false("read_recent");
-        read_unique_name(&mut item, &mut names, "remote read");
+        read_unique_remote_config_name(&mut item, &mut names, "remote read");
         http::read_client_config(&mut item, true);
         item.read_text_map("required_matchers");
         item.read_bool_or("filter_external_labels", true);
-        item.finish()
+        item.into_effective_config()
     });
 }
 
 pub(crate) fn read_required_url(item: &mut Section<'_>, section_name: &str) -> Option<Secret> {
     let url = item.read_url("url");
     if url.is_none() {
-        item.report_problem("", format!("url for {section_name} is empty"));
+        item.report_validation_error("", format!("url for {section_name} is empty"));
     }
     url
 }
 
-pub(crate) fn read_unique_name(
+pub(crate) fn read_unique_remote_config_name(
     item: &mut Section<'_>,
     names: &mut Vec<String>,
     section_name: &str,
 ) -> Option<String> {
     let name = item.read_text("name")?;
     if names.contains(&name) {
-        item.report_problem("name", format!("found multiple {section_name} configs with job name {name:?}"));
+        item.report_validation_error(
+            "name",
+            format!("found multiple {section_name} configs with job name {name:?}"),
+        );
     }
     names.push(name.clone());
     Some(name)
@@ -123,33 +126,36 @@ pub(crate) fn read_secret_headers(item: &mut Section<'_>) -> Vec<(String, Secret
         if name.eq_ignore_ascii_case("authorization") {
             let message = "authorization header must be changed via the basic_auth, authorization, oauth2, sigv4, \
                            azuread or google_iam parameter";
-            headers.report_problem(name, message);
+            headers.report_validation_error(name, message);
         } else if http::RESERVED_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
-            headers.report_problem(name, format!("{name} is a reserved header. It must not be changed"));
+            headers.report_validation_error(
+                name,
+                format!("{name} is a reserved header. It must not be changed"),
+            );
         }
         pairs.extend(headers.read_secret(name).map(|value| (name.to_owned(), value)));
     }
 
-    let effective = headers.finish();
-    item.put_effective("headers", effective);
+    let effective = headers.into_effective_config();
+    item.record_effective_value("headers", effective);
     pairs
 }
 
 fn validate_tracing(top: &mut Section<'_>) {
     let Some(mut tracing) = top.subsection("tracing") else { return };
-    if tracing.read_one_of("client_type", &["http", "grpc"]).is_none() {
-        tracing.put_effective("client_type", EffectiveValue::Text("grpc".into()));
+    if tracing.read_enum_string("client_type", &["http", "grpc"]).is_none() {
+        tracing.record_effective_value("client_type", EffectiveValue::Text("grpc".into()));
     }
     if tracing.read_text("endpoint").is_none() {
-        tracing.report_problem("", "tracing endpoint must be set");
+        tracing.report_validation_error("", "tracing endpoint must be set");
     }
 
     tracing.read_float("sampling_fraction");
     tracing.read_bool_or_false("insecure");
     http::read_tls_config(&mut tracing);
     read_secret_headers(&mut tracing);
-    tracing.read_one_of("compression", &["gzip"]);
+    tracing.read_enum_string("compression", &["gzip"]);
     tracing.read_duration_or("timeout", 0);
-    let effective = tracing.finish();
-    top.put_effective("tracing", effective);
+    let effective = tracing.into_effective_config();
+    top.record_effective_value("tracing", effective);
 }

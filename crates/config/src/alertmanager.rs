@@ -23,7 +23,7 @@ pub fn load_config_from_sources(
     file: Option<&Path>,
     parts: &[String],
 ) -> Result<(Config, NotificationTemplates), String> {
-    let read = |path: &Path| sources.cached_text(path, Config::read_config_text);
+    let read = |path: &Path| sources.read_file_cached(path, Config::read_config_text);
     let config = Config::load_with_fragments(file, parts, read).map_err(|error| error.to_string())?;
     config.templates.iter().try_for_each(|pattern| patterns::check_glob_pattern(pattern))?;
     check_http_configs(&config)?;
@@ -35,9 +35,13 @@ pub fn load_config_from_sources(
 pub fn load_templates(sources: &ConfigSources, patterns: &[String]) -> Result<NotificationTemplates, String> {
     let mut templates: Vec<(String, String)> = Vec::new();
     for pattern in patterns {
-        let paths = sources.cached_glob(pattern).map_err(|error| format!("templates: {pattern}: {error}"))?;
+        let paths =
+            sources.expand_glob_cached(pattern).map_err(|error| format!("templates: {pattern}: {error}"))?;
         for path in paths {
-            templates.push((path.to_string_lossy().into_owned(), sources.cached_text(&path, read_template)?));
+            templates.push((
+                path.to_string_lossy().into_owned(),
+                sources.read_file_cached(&path, read_template_file)?,
+            ));
         }
     }
     let parsed =
@@ -45,7 +49,7 @@ pub fn load_templates(sources: &ConfigSources, patterns: &[String]) -> Result<No
     parsed.map_err(|error| error.to_string())
 }
 
-fn read_template(path: &Path) -> Result<String, String> {
+fn read_template_file(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
     // Invalid UTF-8 is not an error, because Go loads template files in any encoding.
     Ok(String::from_utf8(bytes).unwrap_or_else(|error| {

@@ -21,10 +21,10 @@ pub(crate) fn read_backup_schedule(block: &mut Section<'_>) -> Option<BackupSche
     };
 
     if schedule.verify_percent > 100 {
-        section.report_problem("verify_percent", "verify_percent must be between 0 and 100");
+        section.report_validation_error("verify_percent", "verify_percent must be between 0 and 100");
     }
     if schedule.interval_ms < 1000 {
-        section.report_problem("interval", "the interval of backups must be at least 1s");
+        section.report_validation_error("interval", "the interval of backups must be at least 1s");
     }
 
     // A missing object storage configuration file is not an error here, because it may exist on
@@ -33,10 +33,13 @@ pub(crate) fn read_backup_schedule(block: &mut Section<'_>) -> Option<BackupSche
     if file.is_none_or(Path::is_file)
         && let Err(error) = load_destination(schedule.destination.as_deref(), file)
     {
-        section.report_problem(if file.is_some() { "objstore_config_file" } else { "destination" }, error);
+        section.report_validation_error(
+            if file.is_some() { "objstore_config_file" } else { "destination" },
+            error,
+        );
     }
 
-    block.put_effective("backup", section.finish());
+    block.record_effective_value("backup", section.into_effective_config());
     Some(schedule)
 }
 
@@ -63,7 +66,7 @@ fn load_destination_with_environment(
         .map_err(|error| error.to_string())?
         .unzip();
 
-    let destination = Destination::resolve(url, configured, env)?;
+    let destination = Destination::from_url_config_and_env(url, configured, env)?;
     Ok((destination, ignored.unwrap_or_default()))
 }
 

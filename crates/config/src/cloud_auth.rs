@@ -33,14 +33,14 @@ pub(crate) fn read_remote_write_auth(item: &mut Section<'_>, http: &mut HttpConf
     let message =
         "at most one of basic_auth, authorization, oauth2, sigv4, azuread or google_iam must be configured";
     for (key, provider) in providers {
-        set_cloud_auth(item, http, (key, provider), message);
+        set_http_client_cloud_auth(item, http, (key, provider), message);
     }
 }
 
 /// Adds the cloud credentials of an `alertmanagers` item to its HTTP client.
 pub(crate) fn read_alertmanager_auth(item: &mut Section<'_>, http: &mut HttpConfig) {
     let provider = ("sigv4", read_sigv4(item));
-    set_cloud_auth(
+    set_http_client_cloud_auth(
         item,
         http,
         provider,
@@ -48,7 +48,7 @@ pub(crate) fn read_alertmanager_auth(item: &mut Section<'_>, http: &mut HttpConf
     );
 }
 
-fn set_cloud_auth(
+fn set_http_client_cloud_auth(
     item: &Section<'_>,
     http: &mut HttpConfig,
     (key, provider): (&str, Option<Provider>),
@@ -56,42 +56,42 @@ fn set_cloud_auth(
 ) {
     let Some(provider) = provider else { return };
     if http.auth != Auth::None {
-        item.report_problem(key, conflict_message);
+        item.report_validation_error(key, conflict_message);
     }
     http.auth = provider.into_auth(item.reader.env);
 }
 
 fn read_sigv4(item: &mut Section<'_>) -> Option<Provider> {
     let mut section = item.subsection("sigv4")?;
-    let sigv4 = read_sigv4_keys(&mut section);
-    item.put_effective("sigv4", section.finish());
+    let sigv4 = read_sigv4_settings(&mut section);
+    item.record_effective_value("sigv4", section.into_effective_config());
     Some(Provider::Aws(sigv4))
 }
 
 /// Adds the `sigv4` block of an SNS receiver to its HTTP client. Requests to STS use the same
 /// client settings.
 pub(crate) fn read_sns_auth(section: &mut Section<'_>, mut http: HttpConfig) -> HttpConfig {
-    let sigv4 = read_sigv4_keys(section);
+    let sigv4 = read_sigv4_settings(section);
     let sigv4 = Sigv4 { service: "sns".into(), fips_sts: sigv4.fips_sts.filter(|fips| *fips), ..sigv4 };
     http.tls.ca = http.tls.ca.or_else(|| sigv4.ca_bundle_path().map(Pem::File));
     http.auth = Auth::Cloud(Box::new(CloudAuth { provider: Provider::Aws(sigv4), http: http.clone() }));
     http
 }
 
-fn read_sigv4_keys(section: &mut Section<'_>) -> Sigv4 {
+fn read_sigv4_settings(section: &mut Section<'_>) -> Sigv4 {
     let region = section.read_text("region").unwrap_or_default();
     let access_key = section.read_text("access_key");
     let secret_key = section.read_secret("secret_key");
     if access_key.is_some() != secret_key.is_some() {
         let message = "must provide a AWS SigV4 Access key and Secret Key if credentials are specified in the SigV4 config";
-        section.report_problem("", message);
+        section.report_validation_error("", message);
     }
     let keys = access_key.map(http_client::Secret::new).zip(secret_key);
 
     let [profile, role_arn, external_id] =
         ["profile", "role_arn", "external_id"].map(|key| section.read_text(key).unwrap_or_default());
     if role_arn.is_empty() && !external_id.is_empty() {
-        section.report_problem("external_id", "external_id can only be used with role_arn");
+        section.report_validation_error("external_id", "external_id can only be used with role_arn");
     }
 
     Sigv4 {
@@ -108,7 +108,10 @@ fn read_azuread(item: &mut Section<'_>) -> Option<Provider> {
     for (key, name, required) in AZURE_METHODS {
         let Some(mut method) = section.subsection(key) else { continue };
         for key in required.iter().filter(|key| !method.has_value(key)) {
-            method.report_problem(key, format!("must provide an Azure {name} {key} in the Azure AD config"));
+            method.report_validation_error(
+                key,
+                format!("must provide an Azure {name} {key} in the Azure AD config"),
+            );
         }
         let client_id = if key == "sdk" { None } else { method.read_text("client_id") };
         let tenant_id = if key == "managed_identity" { None } else { method.read_text("tenant_id") };
@@ -117,34 +120,34 @@ fn read_azuread(item: &mut Section<'_>) -> Option<Provider> {
             tenant_id.unwrap_or_default(),
             read_azure_credential(key, &mut method),
         ));
-        section.put_effective(key, method.finish());
+        section.record_effective_value(key, method.into_effective_config());
     }
 
     match methods.len() {
-        0 => section.report_problem(
+        0 => section.report_validation_error(
             "",
             "must provide an Azure Managed Identity, Azure Workload Identity, Azure OAuth, Azure Certificate or Azure SDK \
              in the Azure AD config",
         ),
         1 => {}
-        _ => section.report_problem("", "cannot provide multiple authentication methods in the Azure AD config"),
+        _ => section.report_validation_error("", "cannot provide multiple authentication methods in the Azure AD config"),
     }
 
     let name = section.read_text("cloud").unwrap_or_else(|| AZURE_CLOUDS[0].0.into());
     let cloud = AZURE_CLOUDS.into_iter().find(|(cloud_name, ..)| *cloud_name == name);
     if cloud.is_none() {
-        section.report_problem(
+        section.report_validation_error(
             "cloud",
             "must provide a cloud in the Azure AD config: AzurePublic, AzureChina, AzureGovernment",
         );
     }
     let scope = section.read_text("scope");
-    item.put_effective("azuread", section.finish());
+    item.record_effective_value("azuread", section.into_effective_config());
 
     let (_, login_url, monitor_scope) = cloud?;
     let (client_id, tenant_id, credential) = methods.pop()?;
     let scope = scope.unwrap_or_else(|| monitor_scope.into());
-    let environment = azure::read_environment(item.reader.env);
+    let environment = azure::read_azure_environment_variables(item.reader.env);
     Some(Provider::Azure(AzureAd {
         login: login_url.into(),
         scope,
@@ -181,9 +184,9 @@ fn read_azure_credential(key: &str, method: &mut Section<'_>) -> Credential {
 fn read_google_iam(item: &mut Section<'_>) -> Option<Provider> {
     let mut section = item.subsection("google_iam")?;
     let credentials_file = read_credentials_path(&mut section, "credentials_file");
-    item.put_effective("google_iam", section.finish());
+    item.record_effective_value("google_iam", section.into_effective_config());
     let scope = "https://www.googleapis.com/auth/monitoring.write";
-    let environment = google::read_environment(item.reader.env);
+    let environment = google::read_google_sdk_environment(item.reader.env);
     Some(Provider::Google(GoogleIam { credentials_file, scope, environment }))
 }
 

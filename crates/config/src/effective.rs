@@ -1,7 +1,9 @@
 //! The effective configuration as a tree and as YAML. Secrets are never stored in the tree: readers
 //! insert `<secret>` instead. Secrets in URLs can occur in any string and are masked on output.
 
-use http_client::{MASK, is_secret_label, is_secret_parameter, redact_replacement, redact_urls};
+use http_client::{
+    MASK, is_secret_parameter, is_secret_url_parameter_label, redact_relabel_replacement, redact_urls,
+};
 use serde::ser::{Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
 
 /// A node in the tree of the effective configuration, which is the loaded configuration as the API
@@ -43,7 +45,7 @@ impl EffectiveValue {
     }
 
     /// Builds a YAML sequence with one string item for each of `texts`.
-    pub(crate) fn from_texts<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> Self {
+    pub(crate) fn from_string_list<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> Self {
         Self::List(texts.into_iter().map(|t| Self::Text(t.as_ref().to_owned())).collect())
     }
 
@@ -68,7 +70,7 @@ fn mask_secret_parameters(
                 (
                     name.clone(),
                     if is_secret_parameter(name) {
-                        EffectiveValue::from_texts([MASK])
+                        EffectiveValue::from_string_list([MASK])
                     } else {
                         values.clone()
                     },
@@ -79,12 +81,12 @@ fn mask_secret_parameters(
         ("replacement", EffectiveValue::Text(text)) => {
             match siblings.iter().find(|(key, _)| key == "target_label")? {
                 (_, EffectiveValue::Text(label)) => {
-                    Some(EffectiveValue::Text(redact_replacement(label, text).into_owned()))
+                    Some(EffectiveValue::Text(redact_relabel_replacement(label, text).into_owned()))
                 }
                 _ => None,
             }
         }
-        _ => is_secret_label(key).then(|| EffectiveValue::Text(MASK.into())),
+        _ => is_secret_url_parameter_label(key).then(|| EffectiveValue::Text(MASK.into())),
     }
 }
 

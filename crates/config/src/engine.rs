@@ -24,12 +24,12 @@ pub struct FileRetention {
 /// Validates the `runtime` section, none of whose keys has an effect in Isobar.
 pub(crate) fn read_runtime_section(top: &mut Section<'_>) {
     let Some(mut runtime) = top.subsection("runtime") else { return };
-    runtime.mark_key_inactive("gogc");
-    runtime.mark_key_inactive("log_level");
+    runtime.record_key_without_effect("gogc");
+    runtime.record_key_without_effect("log_level");
     runtime.read_unvalidated_value("gogc");
-    runtime.read_one_of("log_level", &["debug", "info", "warn", "error"]);
-    let effective = runtime.finish();
-    top.put_effective("runtime", effective);
+    runtime.read_enum_string("log_level", &["debug", "info", "warn", "error"]);
+    let effective = runtime.into_effective_config();
+    top.record_effective_value("runtime", effective);
 }
 
 /// The keys of the `storage` section that have an effect.
@@ -56,7 +56,7 @@ pub(crate) fn read_storage_section(top: &mut Section<'_>) -> Storage {
 
     if let Some(mut tsdb) = storage.subsection("tsdb") {
         for key in ["stale_series_compaction_threshold", "chunk_encoding"] {
-            tsdb.mark_key_inactive(key);
+            tsdb.record_key_without_effect(key);
         }
 
         // Unlike in Prometheus, an out-of-order window of 0 differs from an unset one, so 0 is also
@@ -65,22 +65,22 @@ pub(crate) fn read_storage_section(top: &mut Section<'_>) -> Storage {
         let window = tsdb.read_raw_duration(key).unwrap_or(0);
         if tsdb.has_value(key) {
             settings.out_of_order_window_ms = Some(window);
-            tsdb.put_effective(key, EffectiveValue::Text(model::time::format_duration(window)));
+            tsdb.record_effective_value(key, EffectiveValue::Text(model::time::format_duration(window)));
         }
 
         tsdb.read_float("stale_series_compaction_threshold");
         if let Some(mut encoding) = tsdb.subsection("chunk_encoding") {
-            encoding.read_one_of("floats", &["xor", "xor2"]);
-            let effective = encoding.finish();
-            tsdb.put_effective("chunk_encoding", effective);
+            encoding.read_enum_string("floats", &["xor", "xor2"]);
+            let effective = encoding.into_effective_config();
+            tsdb.record_effective_value("chunk_encoding", effective);
         }
 
         if let Some(retention) = tsdb.subsection("retention") {
             let effective = read_retention(retention, &mut settings.retention);
-            tsdb.put_effective("retention", effective);
+            tsdb.record_effective_value("retention", effective);
         }
-        let effective = tsdb.finish();
-        storage.put_effective("tsdb", effective);
+        let effective = tsdb.into_effective_config();
+        storage.record_effective_value("tsdb", effective);
     }
 
     if let Some(mut exemplars) = storage.subsection("exemplars") {
@@ -88,19 +88,22 @@ pub(crate) fn read_storage_section(top: &mut Section<'_>) -> Storage {
         // section.
         let max = exemplars.read_raw_text("max_exemplars").filter(|text| !text.is_empty());
         let max = max.map_or(Ok(0), |text| text.parse::<i64>()).unwrap_or_else(|_| {
-            exemplars.report_problem("max_exemplars", "storage.exemplars.max_exemplars must be an integer");
+            exemplars.report_validation_error(
+                "max_exemplars",
+                "storage.exemplars.max_exemplars must be an integer",
+            );
             0
         });
         settings.max_exemplars = usize::try_from(max).unwrap_or(0);
         if max > 0 {
-            exemplars.put_effective("max_exemplars", EffectiveValue::Number(max.unsigned_abs()));
+            exemplars.record_effective_value("max_exemplars", EffectiveValue::Number(max.unsigned_abs()));
         }
-        let effective = exemplars.finish();
-        storage.put_effective("exemplars", effective);
+        let effective = exemplars.into_effective_config();
+        storage.record_effective_value("exemplars", effective);
     }
 
-    let effective = storage.finish();
-    top.put_effective("storage", effective);
+    let effective = storage.into_effective_config();
+    top.record_effective_value("storage", effective);
     settings
 }
 
@@ -109,14 +112,14 @@ fn read_retention(mut retention: Section<'_>, file_retention: &mut Option<FileRe
     if !(0.0..=100.0).contains(&percentage) {
         let message =
             format!("'storage.tsdb.retention.percentage' must be in the range [0, 100], got {percentage}");
-        retention.report_problem("percentage", message);
+        retention.report_validation_error("percentage", message);
     }
     *file_retention = Some(FileRetention {
         time_ms: retention.read_duration_or("time", 0),
         size_bytes: retention.read_size_or("size", 0),
         percentage,
     });
-    retention.finish()
+    retention.into_effective_config()
 }
 
 pub(crate) fn read_otlp_section(top: &mut Section<'_>, scheme: NameScheme) -> OtlpSettings {
@@ -124,27 +127,27 @@ pub(crate) fn read_otlp_section(top: &mut Section<'_>, scheme: NameScheme) -> Ot
     let Some(mut otlp) = top.subsection("otlp") else { return settings };
 
     let promote_all = otlp.read_bool_or_false("promote_all_resource_attributes");
-    let promoted = otlp.read_texts("promote_resource_attributes");
-    let ignored = otlp.read_texts("ignore_resource_attributes");
+    let promoted = otlp.read_text_list("promote_resource_attributes");
+    let ignored = otlp.read_text_list("ignore_resource_attributes");
     for (key, names) in [("promote_resource_attributes", &promoted), ("ignore_resource_attributes", &ignored)]
     {
         let mut seen = BTreeSet::new();
         for name in names.iter().map(|name| name.trim()) {
             if name.is_empty() {
-                otlp.report_problem(key, "empty OTel resource attribute");
+                otlp.report_validation_error(key, "empty OTel resource attribute");
             } else if !seen.insert(name) {
-                otlp.report_problem(key, format!("duplicated OTel resource attribute {name:?}"));
+                otlp.report_validation_error(key, format!("duplicated OTel resource attribute {name:?}"));
             }
         }
     }
 
     if promote_all && !promoted.is_empty() {
         let message = "'promote_all_resource_attributes' and 'promote_resource_attributes' cannot be configured simultaneously";
-        otlp.report_problem("promote_resource_attributes", message);
+        otlp.report_validation_error("promote_resource_attributes", message);
     }
     if !promote_all && !ignored.is_empty() {
         let message = "'ignore_resource_attributes' cannot be configured unless 'promote_all_resource_attributes' is true";
-        otlp.report_problem("ignore_resource_attributes", message);
+        otlp.report_validation_error("ignore_resource_attributes", message);
     }
 
     let trimmed = |names: &[String]| names.iter().map(|name| name.trim().to_owned()).collect();
@@ -155,12 +158,12 @@ pub(crate) fn read_otlp_section(top: &mut Section<'_>, scheme: NameScheme) -> Ot
     };
 
     let names = OtlpStrategy::ALL.map(OtlpStrategy::name);
-    if let Some(name) = otlp.read_one_of("translation_strategy", &names) {
+    if let Some(name) = otlp.read_enum_string("translation_strategy", &names) {
         settings.strategy =
             OtlpStrategy::ALL.into_iter().find(|strategy| strategy.name() == name).unwrap_or_default();
         if !settings.strategy.escapes_names() && scheme == NameScheme::Legacy {
             let message = format!("OTLP translation strategy {name:?} is not allowed when UTF8 is disabled");
-            otlp.report_problem("translation_strategy", message);
+            otlp.report_validation_error("translation_strategy", message);
         }
     }
 
@@ -172,7 +175,7 @@ pub(crate) fn read_otlp_section(top: &mut Section<'_>, scheme: NameScheme) -> Ot
     settings.keep_underscores =
         otlp.read_bool_omitting_default("label_name_preserve_multiple_underscores", true);
 
-    let effective = otlp.finish();
-    top.put_effective("otlp", effective);
+    let effective = otlp.into_effective_config();
+    top.record_effective_value("otlp", effective);
     settings
 }

@@ -17,39 +17,39 @@ const DEFAULT_TIMEOUT_MS: i64 = 30_000;
 
 /// Reads `isobar.federation` into `isobar`: the regions, and the patterns of global rule and SLO
 /// files.
-pub(crate) fn read_federation(block: &mut Section<'_>, isobar: &mut crate::Isobar) {
+pub(crate) fn read_federation_config(block: &mut Section<'_>, isobar: &mut crate::Isobar) {
     let mut regions: Vec<RegionConfig> = Vec::new();
     let Some(mut federation) = block.subsection("federation") else { return };
     let region_label = federation.read_text_or("region_label", query::REGION_LABEL);
     if !["", query::REGION_LABEL].contains(&region_label.as_str()) {
         // Only the default `region_label` is supported: any other label name could collide with a
         // label of stored series.
-        federation.mark_key_inactive("region_label");
+        federation.record_key_without_effect("region_label");
     }
 
     federation.read_subsections("regions", "empty or null section in regions", |mut region| {
-        region.mark_key_inactive("policy");
+        region.record_key_without_effect("policy");
         let name = region.read_text("name").unwrap_or_default();
         if name.is_empty() {
-            region.report_problem("name", "a region requires a name");
+            region.report_validation_error("name", "a region requires a name");
         } else if regions.iter().any(|other| other.name == name) {
-            region.report_problem("name", format!("found multiple regions with the name {name:?}"));
+            region.report_validation_error("name", format!("found multiple regions with the name {name:?}"));
         }
-        let kind = region.read_one_of("kind", &StoreKind::NAMES.map(|(name, _)| name));
+        let kind = region.read_enum_string("kind", &StoreKind::NAMES.map(|(name, _)| name));
         let kind = StoreKind::NAMES.into_iter().find(|(name, _)| kind.as_deref() == Some(name));
 
-        let endpoints = region.read_raw_texts("endpoints");
-        region.put_effective(
+        let endpoints = region.read_raw_text_list("endpoints");
+        region.record_effective_value(
             "endpoints",
-            EffectiveValue::from_texts(endpoints.iter().map(|url| redact_url(url))),
+            EffectiveValue::from_string_list(endpoints.iter().map(|url| redact_url(url))),
         );
         if endpoints.is_empty() {
-            region.report_problem("endpoints", "a region requires endpoints");
+            region.report_validation_error("endpoints", "a region requires endpoints");
         }
         for endpoint in &endpoints {
             if !["http://", "https://"].iter().any(|scheme| endpoint.starts_with(scheme)) {
                 let redacted = redact_url(endpoint);
-                region.report_problem(
+                region.report_validation_error(
                     "endpoints",
                     format!("{redacted:?} is not a valid URL: it must begin with http:// or https://"),
                 );
@@ -68,16 +68,17 @@ pub(crate) fn read_federation(block: &mut Section<'_>, isobar: &mut crate::Isoba
         let kind = kind.map_or(StoreKind::Isobar, |(_, kind)| kind);
 
         if hedge_after.is_zero() {
-            region.report_problem("hedge_after", "hedge_after must be longer than 0s");
+            region.report_validation_error("hedge_after", "hedge_after must be longer than 0s");
         }
         if !digest_max_age.is_zero() && (!kind.is_isobar() || digest_max_age < Duration::from_secs(1)) {
-            region.report_problem(
+            region.report_validation_error(
                 "digest_max_age",
                 "digest_max_age applies only to Isobar regions and must be at least 1s",
             );
         }
 
-        let label = read_copies_of_label(&mut region, kind, &regions).unwrap_or_else(|| name.clone());
+        let label =
+            read_label_of_replicated_region(&mut region, kind, &regions).unwrap_or_else(|| name.clone());
         let label = (kind != StoreKind::Federation && !region_label.is_empty()).then_some(label);
         let http = http::read_client_config(&mut region, true);
         let endpoints = endpoints.iter().map(|url| Secret::new(url.as_str())).collect();
@@ -95,7 +96,7 @@ pub(crate) fn read_federation(block: &mut Section<'_>, isobar: &mut crate::Isoba
             digest_max_age,
             ha: isobar.ha.clone(),
         });
-        region.finish()
+        region.into_effective_config()
     });
 
     for (key, patterns) in
@@ -103,21 +104,21 @@ pub(crate) fn read_federation(block: &mut Section<'_>, isobar: &mut crate::Isoba
     {
         let files = read_global_rule_patterns(&mut federation, key);
         if regions.is_empty() && !files.is_empty() {
-            federation.report_problem(key, "global rules require isobar.federation.regions");
+            federation.report_validation_error(key, "global rules require isobar.federation.regions");
         }
         patterns.extend(files);
     }
 
-    let effective = federation.finish();
-    block.put_effective("federation", effective);
+    let effective = federation.into_effective_config();
+    block.record_effective_value("federation", effective);
     isobar.regions = regions;
 }
 
 fn read_pushdown_mode(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
     if kind.is_isobar() && region.has_value("pushdown") {
-        region.report_problem("pushdown", "pushdown applies only to stores other than Isobar");
+        region.report_validation_error("pushdown", "pushdown applies only to stores other than Isobar");
     }
-    match region.read_one_of("pushdown", &["exact", "always", "never"]).as_deref() {
+    match region.read_enum_string("pushdown", &["exact", "always", "never"]).as_deref() {
         Some("always") => StorePushdown::Always,
         Some("never") => StorePushdown::Never,
         _ => StorePushdown::Exact,
@@ -136,7 +137,7 @@ pub(crate) fn read_global_rule_patterns(federation: &mut Section<'_>, key: &str)
         };
         let path = entry.read_text_or("path", item.scalar_text().unwrap_or_default());
         if path.is_empty() || path.find('*').is_some_and(|star| path[star..].contains('/')) {
-            federation.reader.report_problem(item, format!("invalid rule file path {path:?}"));
+            federation.reader.report_validation_error(item, format!("invalid rule file path {path:?}"));
         }
 
         let scope = if entry.read_bool_or("partial_response", false) {
@@ -145,18 +146,18 @@ pub(crate) fn read_global_rule_patterns(federation: &mut Section<'_>, key: &str)
             RuleScope::Global
         };
         files.push((federation.reader.resolve_path(&path).to_string_lossy().into_owned(), scope));
-        effective.push(entry.finish());
+        effective.push(entry.into_effective_config());
     }
 
     if !effective.is_empty() {
-        federation.put_effective(key, EffectiveValue::List(effective));
+        federation.record_effective_value(key, EffectiveValue::List(effective));
     }
     files
 }
 
 /// Validates the configuration of a standalone query frontend: it must have at least one region,
 /// and no setting that a frontend does not support.
-pub fn check_frontend_config(loaded: &crate::LoadedConfig) -> Result<(), String> {
+pub fn validate_query_frontend_config(loaded: &crate::LoadedConfig) -> Result<(), String> {
     let isobar = &loaded.isobar;
     if isobar.regions.is_empty() {
         return Err(
@@ -188,16 +189,16 @@ pub fn check_frontend_config(loaded: &crate::LoadedConfig) -> Result<(), String>
 /// Returns the label of the region that `copies_of` names. The key is inactive unless it names
 /// exactly one of `earlier_regions`: with several, the origin of a duplicated series would be
 /// ambiguous.
-fn read_copies_of_label(
+fn read_label_of_replicated_region(
     region: &mut Section<'_>,
     kind: StoreKind,
     earlier_regions: &[RegionConfig],
 ) -> Option<String> {
-    let names = region.read_texts("copies_of");
+    let names = region.read_text_list("copies_of");
     let source_region = earlier_regions.iter().find(|other| names == [other.name.as_str()]);
     let source_region = source_region.filter(|other| ![kind, other.kind].contains(&StoreKind::Federation));
     if source_region.is_none() && !names.is_empty() {
-        region.mark_key_inactive("copies_of");
+        region.record_key_without_effect("copies_of");
     }
     source_region?.label.clone()
 }

@@ -57,7 +57,7 @@ fn read_http_auth(section: &mut Section<'_>) -> Auth {
     {
         let configured = present.join(" and ");
         let allowed = AUTH_KEYS.join(", ");
-        section.report_problem(
+        section.report_validation_error(
             last,
             format!("{configured} are configured together: at most one of {allowed} is allowed"),
         );
@@ -88,7 +88,7 @@ fn read_http_auth(section: &mut Section<'_>) -> Auth {
         (Some(token), _) => ("credentials", Source::Inline(token), http_client::REDACTED.to_owned()),
         (None, Some(file)) => {
             let path = section.reader.resolve_path(&file);
-            section.reader.record_file("bearer token", &path);
+            section.reader.record_referenced_file("bearer token", &path);
             ("credentials_file", Source::File(path.clone()), path.to_string_lossy().into_owned())
         }
         (None, None) => return Auth::None,
@@ -98,7 +98,7 @@ fn read_http_auth(section: &mut Section<'_>) -> Auth {
         ("type".to_owned(), EffectiveValue::Text("Bearer".into())),
         (key.to_owned(), EffectiveValue::Text(displayed)),
     ];
-    section.put_effective("authorization", EffectiveValue::Map(pairs));
+    section.record_effective_value("authorization", EffectiveValue::Map(pairs));
     Auth::Header { kind: "Bearer".into(), credentials }
 }
 
@@ -110,7 +110,7 @@ fn read_basic_auth(section: &mut Section<'_>, mut basic: Section<'_>) -> Auth {
     let username = name.or(basic.read_file_path("username_file", "basic auth username").map(Source::File));
     let password = read_secret_or_file(&mut basic, "password", "password_file", "basic auth password");
     reject_secret_refs(&mut basic, &["username_ref", "password_ref"]);
-    section.put_effective("basic_auth", basic.finish());
+    section.record_effective_value("basic_auth", basic.into_effective_config());
     let empty = || Source::Inline(Secret::default());
     Auth::Basic { username: username.unwrap_or_else(empty), password: password.unwrap_or_else(empty) }
 }
@@ -123,12 +123,12 @@ fn read_authorization(section: &mut Section<'_>, mut authorization: Section<'_>)
         .filter(|kind| !kind.is_empty());
     let kind = kind.unwrap_or_else(|| "Bearer".into());
     if kind.eq_ignore_ascii_case("basic") {
-        authorization.report_problem(
+        authorization.report_validation_error(
             "type",
             "authorization type cannot be set to \"basic\", use \"basic_auth\" instead",
         );
     }
-    authorization.put_effective("type", EffectiveValue::Text(kind.clone()));
+    authorization.record_effective_value("type", EffectiveValue::Text(kind.clone()));
 
     let credentials = read_secret_or_file(
         &mut authorization,
@@ -137,7 +137,7 @@ fn read_authorization(section: &mut Section<'_>, mut authorization: Section<'_>)
         "authorization credentials",
     );
     reject_secret_refs(&mut authorization, &["credentials_ref"]);
-    section.put_effective("authorization", authorization.finish());
+    section.record_effective_value("authorization", authorization.into_effective_config());
     Auth::Header { kind, credentials: credentials.unwrap_or_else(|| Source::Inline(Secret::default())) }
 }
 
@@ -157,7 +157,7 @@ fn read_oauth2(section: &mut Section<'_>) -> Option<OAuth2> {
     check_mutually_exclusive_keys(&oauth2, &["client_secret", "client_secret_file", "client_secret_ref"]);
     for key in ["client_id", "token_url"] {
         if !oauth2.has_value(key) {
-            oauth2.report_problem("", format!("oauth2 {key} must be configured"));
+            oauth2.report_validation_error("", format!("oauth2 {key} must be configured"));
         }
     }
 
@@ -165,13 +165,13 @@ fn read_oauth2(section: &mut Section<'_>) -> Option<OAuth2> {
     let secret =
         read_secret_or_file(&mut oauth2, "client_secret", "client_secret_file", "oauth2 client secret");
     let jwt = read_jwt_grant(&mut oauth2);
-    let scopes = oauth2.read_texts("scopes");
+    let scopes = oauth2.read_text_list("scopes");
     let token_url = oauth2.read_url("token_url").unwrap_or_default();
     let endpoint_params = read_endpoint_params(&mut oauth2);
     reject_secret_refs(&mut oauth2, &["client_secret_ref", "client_certificate_key_ref"]);
     let tls = read_tls_config(&mut oauth2);
     let proxy = read_proxy_config(&mut oauth2);
-    section.put_effective("oauth2", oauth2.finish());
+    section.record_effective_value("oauth2", oauth2.into_effective_config());
 
     let client_secret = secret.unwrap_or_else(|| Source::Inline(Secret::default()));
     Some(OAuth2 { client_id, client_secret, scopes, token_url, endpoint_params, tls, proxy, jwt })
@@ -189,24 +189,27 @@ fn read_jwt_grant(oauth2: &mut Section<'_>) -> Option<JwtGrant> {
     oauth2.read_unvalidated_value("claims");
 
     if grant_type.as_deref() != Some(JWT_BEARER) {
-        JWT_KEYS.iter().for_each(|key| oauth2.mark_key_inactive(key));
+        JWT_KEYS.iter().for_each(|key| oauth2.record_key_without_effect(key));
         if grant_type.is_some_and(|grant_type| grant_type != "client_credentials") {
-            oauth2.mark_key_inactive("grant_type");
+            oauth2.record_key_without_effect("grant_type");
         }
         return None;
     }
 
-    oauth2.mark_key_inactive("client_secret");
-    oauth2.mark_key_inactive("client_secret_file");
+    oauth2.record_key_without_effect("client_secret");
+    oauth2.record_key_without_effect("client_secret_file");
     check_mutually_exclusive_keys(oauth2, &[inline, file, "client_certificate_key_ref"]);
     if !["RS256", "RS384", "RS512"].contains(&algorithm.as_str()) {
-        oauth2.report_problem("signature_algorithm", "valid signature algorithms are RS256, RS384 and RS512");
+        oauth2.report_validation_error(
+            "signature_algorithm",
+            "valid signature algorithms are RS256, RS384 and RS512",
+        );
     }
 
     let claims = oauth2.get("claims").map(|claims| golang::to_json(&claims.to_value()));
     let claims = claims.map(|json| json.ok().filter(|json| json.starts_with('{')));
     if claims == Some(None) {
-        oauth2.report_problem("claims", "claims must be a mapping of JSON values");
+        oauth2.report_validation_error("claims", "claims must be a mapping of JSON values");
     }
     let claims = Secret::new(claims.flatten().unwrap_or_default());
 
@@ -241,13 +244,13 @@ pub(crate) fn read_tls_config(section: &mut Section<'_>) -> TlsConfig {
         .or(tls.read_file_path("cert_file", "client cert").map(Pem::File));
     let key = read_secret_or_file(&mut tls, "key", "key_file", "client key");
     if cert.is_some() && key.is_none() {
-        tls.report_problem(
+        tls.report_validation_error(
             "",
             "exactly one of key or key_file must be configured when a client certificate is configured",
         );
     }
     if key.is_some() && cert.is_none() {
-        tls.report_problem(
+        tls.report_validation_error(
             "",
             "exactly one of cert or cert_file must be configured when a client key is configured",
         );
@@ -258,7 +261,7 @@ pub(crate) fn read_tls_config(section: &mut Section<'_>) -> TlsConfig {
     let min_version = read_tls_version(&mut tls, "min_version");
     let max_version = read_tls_version(&mut tls, "max_version");
     reject_secret_refs(&mut tls, &["ca_ref", "cert_ref", "key_ref"]);
-    section.put_effective("tls_config", tls.finish());
+    section.record_effective_value("tls_config", tls.into_effective_config());
     TlsConfig { ca, cert, key, server_name, insecure_skip_verify, min_version, max_version }
 }
 
@@ -270,7 +273,7 @@ fn read_tls_version(tls: &mut Section<'_>, key: &str) -> Option<TlsVersion> {
         "TLS12" => TlsVersion::Tls12,
         "TLS13" => TlsVersion::Tls13,
         _ => {
-            tls.report_problem(key, format!("unknown TLS version: {text}"));
+            tls.report_validation_error(key, format!("unknown TLS version: {text}"));
             return None;
         }
     };
@@ -284,14 +287,14 @@ fn read_proxy_config(section: &mut Section<'_>) -> Option<ProxyConfig> {
     let mut connect_headers = BTreeMap::new();
     if let Some(mut headers) = section.subsection("proxy_connect_header") {
         for name in headers.keys_matching(|_| true) {
-            let values: Vec<Secret> = headers.read_raw_texts(name).into_iter().map(Secret::new).collect();
-            headers.put_effective(
+            let values: Vec<Secret> = headers.read_raw_text_list(name).into_iter().map(Secret::new).collect();
+            headers.record_effective_value(
                 name,
-                EffectiveValue::from_texts(values.iter().map(|_| http_client::REDACTED)),
+                EffectiveValue::from_string_list(values.iter().map(|_| http_client::REDACTED)),
             );
             connect_headers.insert(name.to_owned(), values);
         }
-        section.put_effective("proxy_connect_header", headers.finish());
+        section.record_effective_value("proxy_connect_header", headers.into_effective_config());
     }
 
     let problem = match (&url, from_environment) {
@@ -308,7 +311,7 @@ fn read_proxy_config(section: &mut Section<'_>) -> Option<ProxyConfig> {
         _ => "",
     };
     if !problem.is_empty() {
-        section.report_problem("no_proxy", problem);
+        section.report_validation_error("no_proxy", problem);
     }
 
     if from_environment {
@@ -331,39 +334,42 @@ fn read_http_headers(section: &mut Section<'_>) -> BTreeMap<String, Vec<Source>>
 
     for name in headers.keys_matching(|_| true) {
         if RESERVED_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
-            headers.report_problem(name, format!("setting header {name:?} is not allowed"));
+            headers.report_validation_error(name, format!("setting header {name:?} is not allowed"));
         }
         let Some(mut header) = headers.subsection(name) else { continue };
 
-        let mut sources: Vec<Source> =
-            header.read_texts("values").into_iter().map(|value| Source::Inline(Secret::new(value))).collect();
-        let secrets = header.read_raw_texts("secrets");
+        let mut sources: Vec<Source> = header
+            .read_text_list("values")
+            .into_iter()
+            .map(|value| Source::Inline(Secret::new(value)))
+            .collect();
+        let secrets = header.read_raw_text_list("secrets");
         if !secrets.is_empty() {
-            header.put_effective(
+            header.record_effective_value(
                 "secrets",
-                EffectiveValue::from_texts(secrets.iter().map(|_| http_client::REDACTED)),
+                EffectiveValue::from_string_list(secrets.iter().map(|_| http_client::REDACTED)),
             );
             sources.extend(secrets.into_iter().map(|value| Source::Inline(Secret::new(value))));
         }
 
         let files: Vec<_> =
-            header.read_raw_texts("files").iter().map(|file| header.reader.resolve_path(file)).collect();
+            header.read_raw_text_list("files").iter().map(|file| header.reader.resolve_path(file)).collect();
         if !files.is_empty() {
-            header.put_effective(
+            header.record_effective_value(
                 "files",
-                EffectiveValue::from_texts(files.iter().map(|f| f.to_string_lossy())),
+                EffectiveValue::from_string_list(files.iter().map(|f| f.to_string_lossy())),
             );
             for file in files {
-                header.reader.record_file("http header", &file);
+                header.reader.record_referenced_file("http header", &file);
                 sources.push(Source::File(file));
             }
         }
 
-        headers.put_effective(name, header.finish());
+        headers.record_effective_value(name, header.into_effective_config());
         sources_by_name.insert(name.to_owned(), sources);
     }
 
-    section.put_effective("http_headers", headers.finish());
+    section.record_effective_value("http_headers", headers.into_effective_config());
     sources_by_name
 }
 
@@ -382,15 +388,17 @@ fn check_mutually_exclusive_keys(section: &Section<'_>, keys: &[&str]) {
     let present: Vec<&&str> = keys.iter().filter(|key| section.has_value(key)).collect();
     if let [_, second, ..] = present.as_slice() {
         let names = keys.join(", ");
-        section
-            .report_problem(second, format!("{}: at most one of {names} must be configured", section.path));
+        section.report_validation_error(
+            second,
+            format!("{}: at most one of {names} must be configured", section.path),
+        );
     }
 }
 
 fn reject_secret_refs(section: &mut Section<'_>, keys: &[&str]) {
     for key in keys {
         if section.read_raw_text(key).is_some_and(|name| !name.is_empty()) {
-            section.report_problem(key, format!("{key}: secret managers are not supported"));
+            section.report_validation_error(key, format!("{key}: secret managers are not supported"));
         }
     }
 }

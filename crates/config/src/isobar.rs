@@ -73,8 +73,9 @@ pub struct RetentionRule {
     pub matchers: Vec<Matcher>,
     /// How long the samples of matching series are kept, in milliseconds.
     pub time_ms: i64,
-    /// The keys of the stream aggregation watermarks that must advance past a sample before the
-    /// sample may expire; see [`ruler::Aggregation::watermark_key`].
+    /// The keys of the stream aggregation watermarks (the times up to which input is aggregated)
+    /// that must advance past a sample before the sample may expire; see
+    /// [`ruler::Aggregation::input_expiry_watermark_key`].
     pub waits_for: Vec<String>,
 }
 
@@ -121,7 +122,7 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
             );
         }
         isobar.retention.push(rule);
-        item.finish()
+        item.into_effective_config()
     });
 
     isobar.aggregations = crate::aggregation::read_aggregations(&mut block, &isobar.retention);
@@ -132,14 +133,14 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
     let slo_files = crate::read_file_patterns(&mut block, "slo_files", "SLO").into_iter();
     isobar.slo_files = slo_files.map(|pattern| (pattern, ruler::RuleScope::Local)).collect();
     isobar.slo_period = crate::slo_files::read_default_slo_period(&mut block);
-    crate::federation::read_federation(&mut block, &mut isobar);
+    crate::federation::read_federation_config(&mut block, &mut isobar);
     isobar.ui = crate::ui::read_ui_config(&mut block);
     isobar.operator = crate::operator::read_operator_config(&mut block);
     isobar.alertmanager_file = block.read_file_path("alertmanager_file", "alertmanager configuration");
-    isobar.alerting = crate::alerting::read_alerting_extras(&mut block);
+    isobar.alerting = crate::alerting::read_receiver_fallback_and_delivery_config(&mut block);
 
-    let effective = block.finish();
-    top.put_effective("isobar", effective);
+    let effective = block.into_effective_config();
+    top.record_effective_value("isobar", effective);
     isobar
 }
 
@@ -148,19 +149,20 @@ fn read_retention_rule(item: &mut Section<'_>) -> RetentionRule {
     let tenant = item.read_text("tenant");
     let time_ms = item.read_duration_or("time", 0);
     if selector.is_none() && tenant.is_none() {
-        item.report_problem("match", "a retention rule requires a match or a tenant");
+        item.report_validation_error("match", "a retention rule requires a match or a tenant");
     }
     if time_ms == 0 {
-        item.report_problem("time", "a retention rule requires a time");
+        item.report_validation_error("time", "a retention rule requires a time");
     }
 
     let matchers =
         selector.map(|text| promql::parse_selector(&text, &promql::ParseOptions::default())).transpose();
     let matchers = matchers.map_err(|error| {
-        item.report_problem("match", format!("invalid selector in a retention rule: {error}"))
+        item.report_validation_error("match", format!("invalid selector in a retention rule: {error}"))
     });
-    let tenant = tenant
-        .and_then(|name| TenantId::new(&name).map_err(|error| item.report_problem("tenant", error)).ok());
+    let tenant = tenant.and_then(|name| {
+        TenantId::new(&name).map_err(|error| item.report_validation_error("tenant", error)).ok()
+    });
 
     RetentionRule {
         tenant,
@@ -180,13 +182,13 @@ fn read_ha_section(block: &mut Section<'_>) -> HaConfig {
 
     match ha.replica_label.as_deref().filter(|_| ha.enabled) {
         Some(name @ (model::METRIC_NAME | "job" | "instance" | "le" | "quantile")) => {
-            section.report_problem(
+            section.report_validation_error(
                 "replica_label",
                 format!("removing the label {name} would merge different series"),
             );
         }
         Some(name) if ha.cluster_labels().any(|cluster| cluster == name) => {
-            section.report_problem(
+            section.report_validation_error(
                 "replica_label",
                 format!("the label {name} cannot name both the pair and the replica"),
             );
@@ -194,15 +196,15 @@ fn read_ha_section(block: &mut Section<'_>) -> HaConfig {
         _ => {}
     }
 
-    let effective = section.finish();
-    block.put_effective("ha", effective);
+    let effective = section.into_effective_config();
+    block.record_effective_value("ha", effective);
     ha
 }
 
 fn read_cluster_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     let Some(mut cluster) = block.subsection("cluster") else { return };
     let join = match cluster.get("join").map(|node| &node.kind) {
-        Some(golang::yaml::Kind::List(_)) => Some(cluster.read_texts("join").join(",")),
+        Some(golang::yaml::Kind::List(_)) => Some(cluster.read_text_list("join").join(",")),
         _ => cluster.read_text("join"),
     };
     let plain = CLUSTER_KEYS.map(|(key, flag)| (key, flag, cluster.read_text(key)));
@@ -210,7 +212,7 @@ fn read_cluster_section(block: &mut Section<'_>, isobar: &mut Isobar) {
         let Some(value) = value.filter(|value| !value.is_empty()) else { continue };
         match crate::flags::check_flag_value(flag, &value) {
             Ok(()) => drop(isobar.flags.insert(flag, value)),
-            Err(error) => cluster.report_problem(key, error),
+            Err(error) => cluster.report_validation_error(key, error),
         }
     }
 
@@ -222,8 +224,8 @@ fn read_cluster_section(block: &mut Section<'_>, isobar: &mut Isobar) {
         isobar.flags.insert("cluster.insecure", true.to_string());
     }
 
-    let effective = cluster.finish();
-    block.put_effective("cluster", effective);
+    let effective = cluster.into_effective_config();
+    block.record_effective_value("cluster", effective);
 }
 
 fn read_tenancy_section(block: &mut Section<'_>, isobar: &mut Isobar) {
@@ -233,12 +235,12 @@ fn read_tenancy_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     if let Some(name) = tenancy.read_text("default") {
         match TenantId::new(&name) {
             Ok(tenant) => isobar.default_tenant = Some(tenant),
-            Err(error) => tenancy.report_problem("default", error),
+            Err(error) => tenancy.report_validation_error("default", error),
         }
     }
-    isobar.limits = Arc::new(crate::limits::read_limit_table(&mut tenancy));
-    let effective = tenancy.finish();
-    block.put_effective("tenancy", effective);
+    isobar.limits = Arc::new(crate::limits::read_default_and_per_tenant_limits(&mut tenancy));
+    let effective = tenancy.into_effective_config();
+    block.record_effective_value("tenancy", effective);
 }
 
 fn read_query_section(block: &mut Section<'_>, isobar: &mut Isobar) {
@@ -254,7 +256,7 @@ fn read_query_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     isobar.flags.extend(flags.into_iter().filter(|(_, value)| value != "0" && value != "0s"));
 
     for key in ["split_interval", "cache_max_freshness", "cache_size", "max_series", "partial_response"] {
-        query.mark_key_inactive(key);
+        query.record_key_without_effect(key);
     }
     query.read_duration_or("split_interval", 0);
     query.read_duration_or("cache_max_freshness", 0);
@@ -262,6 +264,6 @@ fn read_query_section(block: &mut Section<'_>, isobar: &mut Isobar) {
     query.read_number_or("max_series", 0);
     query.read_bool("partial_response");
 
-    let effective = query.finish();
-    block.put_effective("query", effective);
+    let effective = query.into_effective_config();
+    block.record_effective_value("query", effective);
 }

@@ -72,7 +72,7 @@ scrape_configs:
 
 #[test]
 fn debug_output_used_for_job_fingerprints_is_stable() {
-    let loaded = crate::load_str(JOBS, "p.yml", Path::new("/etc/p"), &|_| None).unwrap();
+    let loaded = crate::load_config_from_str(JOBS, "p.yml", Path::new("/etc/p"), &|_| None).unwrap();
     let mut lines = Vec::new();
     for mut job in loaded.scrape.jobs {
         let sources = std::mem::take(&mut job.discovery);

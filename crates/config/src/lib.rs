@@ -48,7 +48,7 @@ use model::seam::SystemClock;
 use scrape::JobConfig;
 
 pub use engine::{FileRetention, Storage};
-pub use federation::check_frontend_config;
+pub use federation::validate_query_frontend_config;
 pub use isobar::{Isobar, RetentionRule};
 pub use remote_write::RemoteWrite;
 use ruler::notifier::AlertingSection;
@@ -77,7 +77,7 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    fn for_whole_file(file: &str, message: impl Into<String>) -> Self {
+    fn without_line_position(file: &str, message: impl Into<String>) -> Self {
         Self {
             file: file.to_owned(),
             problems: vec![Problem { line: 0, column: 0, message: message.into() }],
@@ -147,7 +147,7 @@ pub struct LoadedConfig {
 
 impl LoadedConfig {
     /// Returns the effective configuration of job `name`, with secrets masked.
-    pub fn job_yaml(&self, name: &str) -> Option<&str> {
+    pub fn scrape_job_yaml(&self, name: &str) -> Option<&str> {
         self.job_yaml.get(name).map(String::as_str)
     }
 
@@ -164,7 +164,7 @@ impl LoadedConfig {
         let mut jobs = Vec::new();
         let mut job_yaml = BTreeMap::new();
         read_scrape_configs(&mut top, &self.global, &mut jobs, &mut job_yaml, title);
-        let added = top.finish();
+        let added = top.into_effective_config();
 
         let mut errors = reader.take_unsupported_messages();
         let (problems, ..) = reader.into_diagnostics_and_files();
@@ -213,9 +213,10 @@ pub fn load_from_sources(
 ) -> Result<LoadedConfig, ConfigError> {
     let file = path.to_string_lossy();
     let text = sources
-        .cached_text(path, read_text_file)
-        .map_err(|message| ConfigError::for_whole_file(&file, message))?;
-    let (mut loaded, patterns) = load_main_file(&text, &file, path.parent().unwrap_or(Path::new("")), env)?;
+        .read_file_cached(path, read_text_file)
+        .map_err(|message| ConfigError::without_line_position(&file, message))?;
+    let (mut loaded, patterns) =
+        parse_main_config_file(&text, &file, path.parent().unwrap_or(Path::new("")), env)?;
     loaded.sources = sources;
     patterns.iter().try_for_each(|pattern| load_scrape_config_files(pattern, &file, &mut loaded, env))?;
     for warning in &loaded.warnings {
@@ -225,8 +226,13 @@ pub fn load_from_sources(
 }
 
 /// Loads the text of a configuration file called `file`; relative paths in it are relative to `dir`.
-pub fn load_str(text: &str, file: &str, dir: &Path, env: Env<'_>) -> Result<LoadedConfig, ConfigError> {
-    let mut loaded = load_main_file(text, file, dir, env)?;
+pub fn load_config_from_str(
+    text: &str,
+    file: &str,
+    dir: &Path,
+    env: Env<'_>,
+) -> Result<LoadedConfig, ConfigError> {
+    let mut loaded = parse_main_config_file(text, file, dir, env)?;
     let patterns = loaded.1;
     for pattern in patterns {
         load_scrape_config_files(&pattern, file, &mut loaded.0, env)?;
@@ -254,7 +260,7 @@ fn load_standalone_section<T>(
     let reader = Reader::new(dir, env);
     let mut section = Section::new(&reader, &tree, "");
     let value = read(&mut section);
-    section.finish();
+    section.into_effective_config();
 
     let (problems, inactive_keys, _) = reader.into_diagnostics_and_files();
     for key in inactive_keys {
@@ -268,7 +274,7 @@ pub fn load_http_client_file(path: &Path) -> Result<HttpConfig, ConfigError> {
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
     let file = path.to_string_lossy().into_owned();
-    let text = read_text_file(path).map_err(|message| ConfigError::for_whole_file(&file, message))?;
+    let text = read_text_file(path).map_err(|message| ConfigError::without_line_position(&file, message))?;
     load_http_client(&text, path.parent().unwrap_or(Path::new("")), &env)
         .map_err(|error| ConfigError { file, ..error })
 }
@@ -281,7 +287,7 @@ pub fn builtin_config(scheme: &str, port: u16) -> Result<LoadedConfig, ConfigErr
     let text = format!(
         "global:\n  scrape_interval: 5s\n  scrape_timeout: 5s\nscrape_configs:\n  - job_name: isobar\n{scheme}    static_configs:\n      - targets: ['localhost:{port}']\n"
     );
-    let mut loaded = load_str(&text, "built-in configuration", Path::new(""), &|_| None)?;
+    let mut loaded = load_config_from_str(&text, "built-in configuration", Path::new(""), &|_| None)?;
     for job in &mut loaded.scrape.jobs {
         job.own = true;
     }
@@ -299,7 +305,7 @@ pub fn read_text_file(path: &Path) -> Result<String, String> {
     model::text::decode(&bytes).map(std::borrow::Cow::into_owned).map_err(|e| e.to_string())
 }
 
-fn load_main_file(
+fn parse_main_config_file(
     text: &str,
     file: &str,
     dir: &Path,
@@ -327,7 +333,7 @@ fn load_main_file(
     let otlp = engine::read_otlp_section(&mut top, global.name_validation_scheme());
     let mut isobar = isobar::read_isobar_block(&mut top);
     isobar.ui.scrape_interval = global.scrape_interval;
-    let effective = top.finish();
+    let effective = top.into_effective_config();
 
     let warnings = reader.take_warnings();
     let unsupported =
@@ -384,7 +390,7 @@ fn read_scrape_configs(
         let (job, effective) = scrape_job::read_scrape_job(section, global);
         let Some(job) = job else { return effective };
         if jobs.iter().any(|other| other.job_name == job.job_name) {
-            reader.report_problem(
+            reader.report_validation_error(
                 position,
                 format!("found multiple scrape configs with job name {:?} in {file}", job.job_name),
             );
@@ -397,16 +403,16 @@ fn read_scrape_configs(
 }
 
 fn read_file_patterns(top: &mut Section<'_>, key: &str, file_kind: &str) -> Vec<String> {
-    let names = top.read_raw_texts(key);
+    let names = top.read_raw_text_list(key);
     if let Some(invalid) =
         names.iter().find(|name| name.find('*').is_some_and(|star| name[star..].contains('/')))
     {
-        top.report_problem(key, format!("invalid {file_kind} file path {invalid:?}"));
+        top.report_validation_error(key, format!("invalid {file_kind} file path {invalid:?}"));
     }
     let patterns: Vec<String> =
         names.iter().map(|name| top.reader.resolve_path(name).to_string_lossy().into_owned()).collect();
     if !patterns.is_empty() {
-        top.put_effective(key, EffectiveValue::from_texts(&patterns));
+        top.record_effective_value(key, EffectiveValue::from_string_list(&patterns));
     }
     patterns
 }
@@ -418,8 +424,8 @@ fn load_scrape_config_files(
     loaded: &mut LoadedConfig,
     env: Env<'_>,
 ) -> Result<(), ConfigError> {
-    let paths = loaded.sources.cached_glob(pattern).map_err(|e| {
-        ConfigError::for_whole_file(
+    let paths = loaded.sources.expand_glob_cached(pattern).map_err(|e| {
+        ConfigError::without_line_position(
             main,
             format!("error retrieving scrape config files for {pattern:?}: {e}"),
         )
@@ -429,15 +435,15 @@ fn load_scrape_config_files(
         let file = path.to_string_lossy().into_owned();
         let text = loaded
             .sources
-            .cached_text(&path, read_text_file)
-            .map_err(|message| ConfigError::for_whole_file(&file, message))?;
+            .read_file_cached(&path, read_text_file)
+            .map_err(|message| ConfigError::without_line_position(&file, message))?;
         let error = |problems| ConfigError { file: file.clone(), problems };
         let tree = parse_yaml(&text).map_err(|problem| error(vec![problem]))?;
 
         let reader = Reader::new(path.parent().unwrap_or(Path::new("")), env);
         let mut top = Section::new(&reader, &tree, "");
         read_scrape_configs(&mut top, &loaded.global, &mut loaded.scrape.jobs, &mut loaded.job_yaml, &file);
-        top.finish();
+        top.into_effective_config();
 
         let warnings = reader.take_warnings();
         let unsupported = reader.take_unsupported_messages();
@@ -481,7 +487,7 @@ pub fn check_targets(loaded: &LoadedConfig) -> (Vec<String>, Vec<String>) {
     let mut problems = Vec::new();
     let mut warnings = Vec::new();
     for job in &loaded.scrape.jobs {
-        problems.extend(scrape_job::check_static_targets(job).err());
+        problems.extend(scrape_job::validate_static_scrape_targets(job).err());
         problems.extend(find_job_client_errors(job));
         for source in &job.discovery {
             let Discovery::File { patterns, .. } = source else { continue };
@@ -531,9 +537,9 @@ fn check_file_sd_targets(
         }
         Ok(paths) => {
             for path in paths {
-                let parsed: Result<Vec<TargetGroup>, _> = discovery::read_groups(&path);
+                let parsed: Result<Vec<TargetGroup>, _> = discovery::read_target_groups_file(&path);
                 let checked = match parsed {
-                    Ok(groups) => sd_configs::check_target_groups(&groups, job),
+                    Ok(groups) => sd_configs::validate_target_groups(&groups, job),
                     Err(error) => Err(error.to_string()),
                 };
                 problems.extend(checked.err().map(|e| format!("checking SD file {:?}: {e}", path.display())));

@@ -26,7 +26,7 @@ const MIMIR_KEYS: [(&str, &str); 13] = [
     ("out_of_order_time_window", "storage.tsdb.out_of_order_time_window"),
 ];
 
-pub(crate) fn read_limit_table(tenancy: &mut Section<'_>) -> LimitTable {
+pub(crate) fn read_default_and_per_tenant_limits(tenancy: &mut Section<'_>) -> LimitTable {
     let mut table = LimitTable {
         defaults: read_tenant_limits(tenancy, "limits", TenantLimits::default()),
         ..LimitTable::default()
@@ -36,10 +36,10 @@ pub(crate) fn read_limit_table(tenancy: &mut Section<'_>) -> LimitTable {
             let tenant_limits = read_tenant_limits(&mut overrides, name, table.defaults.clone());
             match TenantId::new(name) {
                 Ok(tenant) => drop(table.overrides.insert(tenant, tenant_limits)),
-                Err(error) => overrides.report_problem(name, error),
+                Err(error) => overrides.report_validation_error(name, error),
             }
         }
-        tenancy.put_effective("overrides", overrides.finish());
+        tenancy.record_effective_value("overrides", overrides.into_effective_config());
     }
     table
 }
@@ -48,14 +48,16 @@ pub(crate) fn read_limit_table(tenancy: &mut Section<'_>) -> LimitTable {
 /// the limit.
 fn read_number_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
     section.get(key)?;
-    section.read_raw_number(key).inspect(|value| section.put_effective(key, EffectiveValue::Number(*value)))
+    section
+        .read_raw_number(key)
+        .inspect(|value| section.record_effective_value(key, EffectiveValue::Number(*value)))
 }
 
 /// Reads a duration limit in ms. As with [`read_number_limit`], 0 does not select the default.
 fn read_duration_limit(section: &mut Section<'_>, key: &str) -> Option<i64> {
     section.get(key)?;
     let ms = section.read_raw_duration(key).unwrap_or(0);
-    section.put_effective(key, EffectiveValue::Text(format_duration(ms)));
+    section.record_effective_value(key, EffectiveValue::Text(format_duration(ms)));
     Some(ms)
 }
 
@@ -64,7 +66,7 @@ fn read_size_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
     section.get(key)?;
     let bytes = section.read_size_or(key, 0);
     if bytes == 0 {
-        section.put_effective(key, EffectiveValue::Number(0));
+        section.record_effective_value(key, EffectiveValue::Number(0));
     }
     Some(bytes)
 }
@@ -93,8 +95,10 @@ fn read_tenant_limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLim
         match keys.iter().filter_map(|key| read_number_limit(&mut section, key)).collect::<Vec<_>>()[..] {
             [] => {}
             [value] => *limit = value,
-            _ => section
-                .report_problem(keys[1], format!("at most one of {} may be configured", keys.join(" and "))),
+            _ => section.report_validation_error(
+                keys[1],
+                format!("at most one of {} may be configured", keys.join(" and ")),
+            ),
         }
     }
 
@@ -113,18 +117,20 @@ fn read_tenant_limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLim
     let networks_key = "allowed_receiver_networks";
     if section.get(networks_key).is_some() {
         limits.allowed_receiver_networks.clear();
-        for text in section.read_texts(networks_key) {
+        for text in section.read_text_list(networks_key) {
             match http_client::parse_network(&text) {
                 Some(network) => limits.allowed_receiver_networks.push(network),
-                None => section
-                    .report_problem(networks_key, format!("{text:?} is not a network such as 10.0.0.0/8")),
+                None => section.report_validation_error(
+                    networks_key,
+                    format!("{text:?} is not a network such as 10.0.0.0/8"),
+                ),
             }
         }
     }
 
     read_ha_labels(&mut section, &mut limits);
-    reject_mimir_keys(&mut section);
-    parent.put_effective(key, section.finish());
+    reject_mimir_limit_keys(&mut section);
+    parent.record_effective_value(key, section.into_effective_config());
     limits
 }
 
@@ -143,25 +149,25 @@ fn read_ha_labels(section: &mut Section<'_>, limits: &mut TenantLimits) {
 
     let Some(name) = limits.ha_replica_label.as_deref().filter(|_| is_changed) else { return };
     if [model::METRIC_NAME, "job", "instance", "le", "quantile"].contains(&name) {
-        section.report_problem(
+        section.report_validation_error(
             "ha_replica_label",
             format!("removing the label {name} would merge different series"),
         );
     } else if limits.ha_config(&HaConfig::default()).cluster_labels().any(|cluster| cluster == name) {
-        section.report_problem(
+        section.report_validation_error(
             "ha_replica_label",
             format!("the label {name} cannot name both the pair and the replica"),
         );
     }
 }
 
-fn reject_mimir_keys(section: &mut Section<'_>) {
+fn reject_mimir_limit_keys(section: &mut Section<'_>) {
     for (key, replacement) in MIMIR_KEYS {
         // Check for the Mimir key without reading it: reading an absent key would make it a "did
         // you mean" suggestion for mistyped keys.
         if !section.keys_matching(|name| name == key).is_empty() {
             section.get(key);
-            section.report_problem(
+            section.report_validation_error(
                 key,
                 format!("field {key} is a limit of Mimir; in Isobar, use {replacement}"),
             );
@@ -178,7 +184,7 @@ fn read_label_set_limits(section: &mut Section<'_>) -> Vec<(Labels, u64)> {
             let pairs = item.read_text_map("label_set");
             let limit = item.subsection("limits").and_then(|mut limits| {
                 let limit = read_number_limit(&mut limits, "max_series");
-                item.put_effective("limits", limits.finish());
+                item.record_effective_value("limits", limits.into_effective_config());
                 limit
             });
 
@@ -187,16 +193,18 @@ fn read_label_set_limits(section: &mut Section<'_>) -> Vec<(Labels, u64)> {
                 limit,
             ) {
                 (None, _) => {
-                    item.report_problem("label_set", "label_set must not have empty names or values")
+                    item.report_validation_error("label_set", "label_set must not have empty names or values")
                 }
-                (_, None) => item
-                    .report_problem("limits", "an entry of limits_per_label_set requires limits.max_series"),
+                (_, None) => item.report_validation_error(
+                    "limits",
+                    "an entry of limits_per_label_set requires limits.max_series",
+                ),
                 (Some(set), _) if sets.iter().any(|(earlier, _)| *earlier == set) => {
-                    item.report_problem("label_set", format!("duplicate label_set {set:?}"))
+                    item.report_validation_error("label_set", format!("duplicate label_set {set:?}"))
                 }
                 (Some(set), Some(limit)) => sets.push((set, limit)),
             }
-            item.finish()
+            item.into_effective_config()
         },
     );
     sets
@@ -205,7 +213,7 @@ fn read_label_set_limits(section: &mut Section<'_>) -> Vec<(Labels, u64)> {
 #[cfg(test)]
 mod tests {
     fn load_tenancy_section(tenancy: &str) -> Result<crate::LoadedConfig, String> {
-        crate::load_str(&format!("isobar: {{tenancy: {tenancy}}}"), "f", "".as_ref(), &|_| None)
+        crate::load_config_from_str(&format!("isobar: {{tenancy: {tenancy}}}"), "f", "".as_ref(), &|_| None)
             .map_err(|e| e.to_string())
     }
 

@@ -27,27 +27,28 @@ pub(crate) fn read_operator_config(block: &mut Section<'_>) -> Option<OperatorCo
     let client = http::read_client_config(&mut section, true);
     let access = read_kubernetes_api_access(&mut section, client, false);
 
-    let namespaces = section.read_texts("namespaces");
+    let namespaces = section.read_text_list("namespaces");
     let selector = section.read_text("selector").unwrap_or_default();
     if let Err(problem) = check_label_selector(&selector) {
-        section.report_problem("selector", problem);
+        section.report_validation_error("selector", problem);
     }
     let allow_files = section.read_bool_or("allow_files", true);
     let kubelet_service = section.read_text("kubelet_service").and_then(|text| {
         parse_namespaced_name(&text)
-            .map_err(|problem| section.report_problem("kubelet_service", problem))
+            .map_err(|problem| section.report_validation_error("kubelet_service", problem))
             .ok()
     });
 
-    let effective = section.finish();
-    block.put_effective("prometheus_operator", effective);
+    let effective = section.into_effective_config();
+    block.record_effective_value("prometheus_operator", effective);
     Some(OperatorConfig { access: access?, namespaces, selector, allow_files, kubelet_service })
 }
 
 impl LoadedConfig {
-    /// Adds the configuration that an object was converted to, or nothing if it is invalid. `title`
-    /// names the object in messages. The object's scrape jobs reach the API server with `access`.
-    pub fn add_operator_object(
+    /// Adds the configuration that a Prometheus Operator object was converted to, or nothing if it
+    /// is invalid. `title` names the object in messages. The object's scrape jobs reach the
+    /// Kubernetes API server with `access`.
+    pub fn add_prometheus_operator_object(
         &mut self,
         title: &str,
         converted: ConvertedObject,

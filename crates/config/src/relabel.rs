@@ -15,11 +15,11 @@ pub(crate) fn read_relabel_rules(
     let mut rules = Vec::new();
     section.read_subsections(key, &format!("empty or null {description}"), |mut item| {
         let defaults = RelabelConfig::default();
-        let source_labels = item.read_texts("source_labels");
+        let source_labels = item.read_text_list("source_labels");
         let separator = item.read_text_or("separator", &defaults.separator);
         let regex = item.read_raw_text("regex").unwrap_or_else(|| DEFAULT_REGEX.to_owned());
         if regex != DEFAULT_REGEX {
-            item.put_effective("regex", EffectiveValue::Text(regex.clone()));
+            item.record_effective_value("regex", EffectiveValue::Text(regex.clone()));
         }
         let modulus = item.read_number_or("modulus", 0);
         let target_label = item.read_text("target_label").unwrap_or_default();
@@ -28,16 +28,16 @@ pub(crate) fn read_relabel_rules(
         let action = match item.read_raw_text("action").map(|name| Action::parse(&name)) {
             None => Action::Replace,
             Some(_) if !item.has_value("action") => {
-                item.report_problem("action", "relabel action cannot be empty");
-                return item.finish();
+                item.report_validation_error("action", "relabel action cannot be empty");
+                return item.into_effective_config();
             }
             Some(Ok(action)) => action,
             Some(Err(error)) => {
-                item.report_problem("action", error.to_string());
-                return item.finish();
+                item.report_validation_error("action", error.to_string());
+                return item.into_effective_config();
             }
         };
-        item.put_effective("action", EffectiveValue::Text(action.to_string()));
+        item.record_effective_value("action", EffectiveValue::Text(action.to_string()));
 
         let config =
             RelabelConfig { source_labels, separator, regex, modulus, target_label, replacement, action };
@@ -45,10 +45,10 @@ pub(crate) fn read_relabel_rules(
             Ok(rule) => rules.push(rule),
             Err(error) => {
                 let key = if matches!(error, model::relabel::RelabelError::Regex(_)) { "regex" } else { "" };
-                item.report_problem(key, error.to_string());
+                item.report_validation_error(key, error.to_string());
             }
         }
-        item.finish()
+        item.into_effective_config()
     });
     rules
 }

@@ -6,7 +6,9 @@ use http_client::{HttpConfig, Secret};
 use model::Labels;
 use remote::{Settings, Version};
 
-use crate::alerting_and_remote_read::{read_required_url, read_secret_headers, read_unique_name};
+use crate::alerting_and_remote_read::{
+    read_required_url, read_secret_headers, read_unique_remote_config_name,
+};
 use crate::effective::EffectiveValue;
 use crate::relabel::read_relabel_rules;
 use crate::scrape_job::Global;
@@ -45,17 +47,22 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
             "relabeling rule in remote write config",
             global.name_validation_scheme(),
         );
-        let name = read_unique_name(&mut item, &mut names, "remote write");
+        let name = read_unique_remote_config_name(&mut item, &mut names, "remote write");
         let send_exemplars = item.read_bool_or_false("send_exemplars");
         let send_native_histograms = item.read_bool_or_false("send_native_histograms");
         let any_address = item.read_bool_or_false("round_robin_dns");
         let convert_nhcb_to_classic = item.read_bool_or_false("convert_nhcb_to_classic");
 
         let versions = [Version::V1, Version::V2];
-        let message = item.read_one_of("protobuf_message", &versions.map(Version::message_name));
-        let version = versions.into_iter().find(|version| Some(version.message_name()) == message.as_deref());
+        let message =
+            item.read_enum_string("protobuf_message", &versions.map(Version::protobuf_message_name));
+        let version =
+            versions.into_iter().find(|version| Some(version.protobuf_message_name()) == message.as_deref());
         if message.is_none() {
-            item.put_effective("protobuf_message", EffectiveValue::Text(Version::V1.message_name().into()));
+            item.record_effective_value(
+                "protobuf_message",
+                EffectiveValue::Text(Version::V1.protobuf_message_name().into()),
+            );
         }
         let log_failed = item.read_bool_or_false("failed_request_logging");
 
@@ -83,7 +90,7 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
             }
             endpoints.push(RemoteWrite { settings, url, http, headers, timeout });
         }
-        item.finish()
+        item.into_effective_config()
     });
     endpoints
 }
@@ -107,14 +114,14 @@ fn read_queue_config(item: &mut Section<'_>, settings: &mut Settings) {
     for (key, field) in fields {
         if let Some(value) = queue.read_raw_number(key) {
             if value == 0 {
-                queue.report_problem(key, format!("remote write queue {key} must be positive"));
+                queue.report_validation_error(key, format!("remote write queue {key} must be positive"));
             }
             *field = usize::try_from(value).unwrap_or(usize::MAX);
         }
-        queue.put_effective(key, EffectiveValue::Number(*field as u64));
+        queue.record_effective_value(key, EffectiveValue::Number(*field as u64));
     }
     if settings.min_shards > settings.max_shards {
-        queue.report_problem(
+        queue.report_validation_error(
             "min_shards",
             "remote write queue min_shards must not be greater than max_shards",
         );
@@ -124,7 +131,7 @@ fn read_queue_config(item: &mut Section<'_>, settings: &mut Settings) {
     let min_backoff = queue.read_duration_or("min_backoff", 30);
     let max_backoff = queue.read_duration_or("max_backoff", 5000);
     if max_backoff < min_backoff {
-        queue.report_problem(
+        queue.report_validation_error(
             "max_backoff",
             "remote write queue max_backoff must not be less than min_backoff",
         );
@@ -133,8 +140,8 @@ fn read_queue_config(item: &mut Section<'_>, settings: &mut Settings) {
     settings.retry_on_429 = queue.read_bool_or_false("retry_on_http_429");
     settings.max_age = queue.read_duration_or("sample_age_limit", 0);
 
-    let effective = queue.finish();
-    item.put_effective("queue_config", effective);
+    let effective = queue.into_effective_config();
+    item.record_effective_value("queue_config", effective);
 }
 
 fn read_metadata_config(item: &mut Section<'_>, settings: &mut Settings) {
@@ -144,19 +151,19 @@ fn read_metadata_config(item: &mut Section<'_>, settings: &mut Settings) {
     let interval = duration_from_ms(metadata.read_duration_or("send_interval", 60_000));
     let max_per_send = metadata.read_number_or("max_samples_per_send", 2000);
     settings.metadata = send.then(|| (interval, usize::try_from(max_per_send).unwrap_or(usize::MAX)));
-    let effective = metadata.finish();
-    item.put_effective("metadata_config", effective);
+    let effective = metadata.into_effective_config();
+    item.record_effective_value("metadata_config", effective);
 }
 
 #[cfg(test)]
 mod tests {
     use std::path::Path;
 
-    use super::super::{LoadedConfig, load_str};
+    use super::super::{LoadedConfig, load_config_from_str};
     use super::*;
 
     fn load_config_text(text: &str) -> LoadedConfig {
-        load_str(text, "prometheus.yml", Path::new(""), &|_| None).unwrap()
+        load_config_from_str(text, "prometheus.yml", Path::new(""), &|_| None).unwrap()
     }
 
     #[test]

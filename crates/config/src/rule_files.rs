@@ -27,7 +27,7 @@ impl LoadedConfig {
         for (pattern, scope) in self.rule_file_patterns() {
             let files = self
                 .sources
-                .cached_glob(pattern)
+                .expand_glob_cached(pattern)
                 .map_err(|error| format!("error retrieving rule files for {pattern}: {error}"))?;
             matched.extend(files.into_iter().map(|file| (file, scope)));
         }
@@ -54,14 +54,14 @@ impl LoadedConfig {
 
         let groups = ruler::Manager::load_rule_files(
             &files,
-            |path| self.sources.cached_text(path, ruler::read_rule_file_text),
+            |path| self.sources.read_file_cached(path, ruler::read_rule_file_text),
             self.rule_group_defaults(),
             options,
         );
 
         let scoped = |group: Group| {
             let scope = scopes.get(&group.file).copied().unwrap_or(RuleScope::Local);
-            group.with_scope(scope)
+            group.with_region_scope(scope)
         };
         let groups: Vec<Group> = groups.map_err(|error| error.to_string())?.into_iter().map(scoped).collect();
         ruler::check_global_rule_names(&groups)?;

@@ -55,7 +55,8 @@ pub(crate) fn read_global_section(top: &mut Section<'_>, env: &dyn Fn(&str) -> O
     let scrape_interval = section.read_duration_or("scrape_interval", defaults.scrape_interval);
     let timeout = section.read_raw_duration("scrape_timeout");
     if timeout.is_some_and(|timeout| timeout > scrape_interval) {
-        section.report_problem("scrape_timeout", "global scrape timeout greater than scrape interval");
+        section
+            .report_validation_error("scrape_timeout", "global scrape timeout greater than scrape interval");
     }
     let scrape_timeout = timeout.unwrap_or_else(|| defaults.scrape_timeout.min(scrape_interval));
     section.put_effective_duration("scrape_timeout", scrape_timeout);
@@ -64,7 +65,7 @@ pub(crate) fn read_global_section(top: &mut Section<'_>, env: &dyn Fn(&str) -> O
 
     for key in ["scrape_failure_log_file", "query_max_series", "query_max_samples_read", "query_max_duration"]
     {
-        section.mark_key_inactive(key);
+        section.record_key_without_effect(key);
     }
     section.read_number_or("query_max_series", 0);
     section.read_number_or("query_max_samples_read", 0);
@@ -74,23 +75,26 @@ pub(crate) fn read_global_section(top: &mut Section<'_>, env: &dyn Fn(&str) -> O
     let query_log = section.read_raw_text("query_log_file").filter(|file| !file.is_empty());
     let query_log = query_log.map(|file| section.reader.resolve_path(&file));
     if let Some(file) = &query_log {
-        section.put_effective("query_log_file", EffectiveValue::Text(file.to_string_lossy().into_owned()));
+        section.record_effective_value(
+            "query_log_file",
+            EffectiveValue::Text(file.to_string_lossy().into_owned()),
+        );
     }
     section.read_text("scrape_failure_log_file");
 
     let name_scheme = read_name_validation_scheme(&mut section);
     let external_labels = read_external_labels(&mut section, name_scheme.unwrap_or_default(), env);
-    let limits = ScrapeLimits::from_section(&mut section, &defaults);
+    let limits = ScrapeLimits::from_config_section(&mut section, &defaults);
     if let Some(scheme) = name_scheme {
-        section.put_effective(
+        section.record_effective_value(
             "metric_name_validation_scheme",
             EffectiveValue::Text(validation_scheme_name(scheme).into()),
         );
     }
     let escaping = read_escaping_scheme(&mut section);
-    let histograms = HistogramOptions::from_section(&mut section);
+    let histograms = HistogramOptions::from_config_section(&mut section);
     let extra_metrics = section.read_bool("extra_scrape_metrics").unwrap_or(false);
-    top.put_effective("global", section.finish());
+    top.record_effective_value("global", section.into_effective_config());
 
     Global {
         scrape_interval,
@@ -162,7 +166,7 @@ struct ScrapeLimits {
 }
 
 impl ScrapeLimits {
-    fn from_section(section: &mut Section<'_>, global: &Global) -> Self {
+    fn from_config_section(section: &mut Section<'_>, global: &Global) -> Self {
         Self {
             body_size: section.read_size_or("body_size_limit", global.body_size_limit),
             samples: section.read_number_or("sample_limit", global.sample_limit),
@@ -183,7 +187,7 @@ struct HistogramOptions {
 }
 
 impl HistogramOptions {
-    fn from_section(section: &mut Section<'_>) -> Self {
+    fn from_config_section(section: &mut Section<'_>) -> Self {
         Self {
             native: section.read_bool("scrape_native_histograms"),
             convert: section.read_bool("convert_classic_histograms_to_nhcb"),
@@ -200,23 +204,25 @@ fn read_scrape_protocols(section: &mut Section<'_>) -> Option<Vec<ScrapeProtocol
     }
 
     let mut protocols = Vec::new();
-    for name in section.read_raw_texts(key) {
+    for name in section.read_raw_text_list(key) {
         match ScrapeProtocol::from_name(&name) {
             Some(protocol) if protocols.contains(&protocol) => {
-                section.report_problem(key, format!("duplicated protocol in scrape_protocols: {name}"));
+                section
+                    .report_validation_error(key, format!("duplicated protocol in scrape_protocols: {name}"));
             }
             Some(protocol) => protocols.push(protocol),
-            None => {
-                section.report_problem(key, format!("scrape_protocols: {}", unknown_protocol_message(&name)))
-            }
+            None => section.report_validation_error(
+                key,
+                format!("scrape_protocols: {}", unknown_protocol_message(&name)),
+            ),
         }
     }
 
     if protocols.is_empty() {
-        section.report_problem(key, "scrape_protocols cannot be empty");
+        section.report_validation_error(key, "scrape_protocols cannot be empty");
         return None;
     }
-    section.put_effective(key, EffectiveValue::from_texts(protocols.iter().map(|p| p.name())));
+    section.record_effective_value(key, EffectiveValue::from_string_list(protocols.iter().map(|p| p.name())));
     Some(protocols)
 }
 
@@ -233,7 +239,7 @@ fn read_name_validation_scheme(section: &mut Section<'_>) -> Option<NameScheme> 
         Some("legacy") => Some(NameScheme::Legacy),
         Some(other) => {
             let other = other.to_owned();
-            section.report_problem(key, format!("unknown name validation method specified, must be either '', 'legacy' or 'utf8', got {other}"));
+            section.report_validation_error(key, format!("unknown name validation method specified, must be either '', 'legacy' or 'utf8', got {other}"));
             None
         }
     }
@@ -254,7 +260,7 @@ fn read_escaping_scheme(section: &mut Section<'_>) -> Option<Escaping> {
         let message = format!(
             "unknown name escaping method specified, must be one of 'allow-utf-8', 'underscores', 'dots', or 'values', got {name:?}"
         );
-        section.report_problem(key, message);
+        section.report_validation_error(key, message);
     }
     escaping
 }
@@ -270,7 +276,7 @@ fn read_external_labels(
 
     for name in configured.keys_matching(|_| true) {
         if !scheme.is_valid_label_name(name) {
-            configured.report_problem(name, format!("{name:?} is not a valid label name"));
+            configured.report_validation_error(name, format!("{name:?} is not a valid label name"));
         }
         let value = configured.read_raw_text(name).unwrap_or_default();
         let (value, unset) = expand_env_variables(&value, env);
@@ -285,7 +291,7 @@ fn read_external_labels(
 
     let pairs =
         labels.iter().map(|(name, value)| (name.clone(), EffectiveValue::Text(value.clone()))).collect();
-    section.put_effective(key, EffectiveValue::Map(pairs));
+    section.record_effective_value(key, EffectiveValue::Map(pairs));
     labels
 }
 
@@ -327,7 +333,7 @@ pub(crate) fn read_scrape_job(
 ) -> (Option<JobConfig>, EffectiveValue) {
     let name = section.read_text("job_name");
     if name.is_none() {
-        section.report_problem("", "job_name is empty");
+        section.report_validation_error("", "job_name is empty");
     }
     let mut job = JobConfig::new(name.clone().unwrap_or_default());
     if let Some(name) = &name {
@@ -340,10 +346,10 @@ pub(crate) fn read_scrape_job(
     read_scrape_url_params(&mut section, &mut job);
     read_interval_and_timeout(&mut section, &mut job, global);
 
-    let histograms = HistogramOptions::from_section(&mut section);
+    let histograms = HistogramOptions::from_config_section(&mut section);
     let mut inherit = |key: &str, job_value: Option<bool>, global: bool| {
         if job_value.is_none() {
-            section.put_effective(key, EffectiveValue::Bool(global));
+            section.record_effective_value(key, EffectiveValue::Bool(global));
         }
         job_value.unwrap_or(global)
     };
@@ -361,26 +367,26 @@ pub(crate) fn read_scrape_job(
             false => &ScrapeProtocol::DEFAULT,
         };
         let inherited = global.scrape_protocols.clone().unwrap_or_else(|| default.to_vec());
-        section.put_effective(
+        section.record_effective_value(
             "scrape_protocols",
-            EffectiveValue::from_texts(inherited.iter().map(|p| p.name())),
+            EffectiveValue::from_string_list(inherited.iter().map(|p| p.name())),
         );
         inherited
     });
     if let Some(name) = section.read_text("fallback_scrape_protocol") {
         job.fallback_protocol = ScrapeProtocol::from_name(&name);
         if job.fallback_protocol.is_none() {
-            section.report_problem("fallback_scrape_protocol", unknown_protocol_message(&name));
+            section.report_validation_error("fallback_scrape_protocol", unknown_protocol_message(&name));
         }
     }
 
-    section.mark_key_inactive("scrape_failure_log_file");
+    section.record_key_without_effect("scrape_failure_log_file");
     section.read_text("scrape_failure_log_file");
     job.metrics_path = section.read_text_or("metrics_path", "/metrics");
     job.scheme = section.read_text_or("scheme", "http");
     job.enable_compression = section.read_bool_or("enable_compression", true);
 
-    let limits = ScrapeLimits::from_section(&mut section, global);
+    let limits = ScrapeLimits::from_config_section(&mut section, global);
     job.body_size_limit = limits.body_size;
     job.sample_limit = limits.samples;
     job.target_limit = limits.targets;
@@ -395,7 +401,7 @@ pub(crate) fn read_scrape_job(
     read_validation_and_escaping_schemes(&mut section, &mut job, global);
     // If `extra_scrape_metrics` is absent or null, the job inherits the global setting.
     job.extra_scrape_metrics = section.read_bool("extra_scrape_metrics").unwrap_or_else(|| {
-        section.put_effective("extra_scrape_metrics", EffectiveValue::Bool(global.extra_metrics));
+        section.record_effective_value("extra_scrape_metrics", EffectiveValue::Bool(global.extra_metrics));
         global.extra_metrics
     });
 
@@ -414,17 +420,17 @@ pub(crate) fn read_scrape_job(
     );
     let check_addresses = job.relabel.is_empty();
     job.discovery = read_discovery_configs(&mut section, check_addresses);
-    (name.map(|_| job), section.finish())
+    (name.map(|_| job), section.into_effective_config())
 }
 
 fn read_scrape_url_params(section: &mut Section<'_>, job: &mut JobConfig) {
     let Some(mut params) = section.subsection("params") else { return };
     for name in params.keys_matching(|_| true) {
-        let values = params.read_raw_texts(name);
-        params.put_effective(name, EffectiveValue::from_texts(&values));
+        let values = params.read_raw_text_list(name);
+        params.record_effective_value(name, EffectiveValue::from_string_list(&values));
         job.params.insert(name.to_owned(), values);
     }
-    section.put_effective("params", params.finish());
+    section.record_effective_value("params", params.into_effective_config());
 }
 
 fn read_interval_and_timeout(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
@@ -435,7 +441,7 @@ fn read_interval_and_timeout(section: &mut Section<'_>, job: &mut JobConfig, glo
             "scrape timeout greater than scrape interval for scrape config with job name {:?}",
             job.job_name
         );
-        section.report_problem("scrape_timeout", message);
+        section.report_validation_error("scrape_timeout", message);
     }
     let timeout = timeout.unwrap_or_else(|| global.scrape_timeout.min(interval));
     section.put_effective_duration("scrape_timeout", timeout);
@@ -447,7 +453,7 @@ fn read_interval_and_timeout(section: &mut Section<'_>, job: &mut JobConfig, glo
 fn read_validation_and_escaping_schemes(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
     let job_scheme = read_name_validation_scheme(section);
     job.name_scheme = job_scheme.unwrap_or(global.name_scheme);
-    section.put_effective(
+    section.record_effective_value(
         "metric_name_validation_scheme",
         EffectiveValue::Text(validation_scheme_name(job.name_scheme).into()),
     );
@@ -463,21 +469,23 @@ fn read_validation_and_escaping_schemes(section: &mut Section<'_>, job: &mut Job
         (None, None) => global.escaping.unwrap_or(default_escaping(global.name_scheme)),
     };
     if !is_escaping_set {
-        section
-            .put_effective("metric_name_escaping_scheme", EffectiveValue::Text(job.escaping.as_str().into()));
+        section.record_effective_value(
+            "metric_name_escaping_scheme",
+            EffectiveValue::Text(job.escaping.as_str().into()),
+        );
     }
 
     if job.escaping == Escaping::AllowUtf8 && job.name_scheme == NameScheme::Legacy {
         let message = "utf8 metric names requested but validation scheme is not set to UTF8";
-        section.report_problem("metric_name_escaping_scheme", message);
+        section.report_validation_error("metric_name_escaping_scheme", message);
     }
 }
 
 /// Validates a job's static targets for `isobar check config`.
-pub(crate) fn check_static_targets(job: &JobConfig) -> Result<(), String> {
+pub(crate) fn validate_static_scrape_targets(job: &JobConfig) -> Result<(), String> {
     for source in &job.discovery {
         if let discovery::Discovery::Static(groups) = source {
-            sd::check_target_groups(groups, job)?;
+            sd::validate_target_groups(groups, job)?;
         }
     }
     Ok(())

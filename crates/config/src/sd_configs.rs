@@ -29,7 +29,7 @@ pub(crate) fn read_discovery_configs(section: &mut Section<'_>, check_addresses:
     read_file_sd(section, &mut sources);
     read_http_sd(section, &mut sources);
     kubernetes::read_kubernetes_sd(section, &mut sources);
-    catalogs::read_catalog_sd(section, &mut sources);
+    catalogs::read_service_catalog_sd_configs(section, &mut sources);
     clouds::read_cloud_sd(section, &mut sources);
     hosting::read_hosting_sd(section, &mut sources);
     registries::read_registry_sd(section, &mut sources);
@@ -42,10 +42,10 @@ pub(crate) fn read_discovery_configs(section: &mut Section<'_>, check_addresses:
 fn read_static_groups(section: &mut Section<'_>, check_addresses: bool) -> Vec<TargetGroup> {
     let mut groups = Vec::new();
     section.read_subsections("static_configs", "empty or null section in static_configs", |mut item| {
-        let targets = item.read_raw_texts("targets");
-        item.put_effective(
+        let targets = item.read_raw_text_list("targets");
+        item.record_effective_value(
             "targets",
-            EffectiveValue::from_texts(targets.iter().map(|target| mask_url_passwords(target))),
+            EffectiveValue::from_string_list(targets.iter().map(|target| mask_url_passwords(target))),
         );
 
         // Relabelling can turn any string into an address, so targets are validated only if they
@@ -53,15 +53,15 @@ fn read_static_groups(section: &mut Section<'_>, check_addresses: bool) -> Vec<T
         let problem = targets.iter().filter(|t| check_addresses && !t.is_empty());
         let problem = problem.into_iter().find_map(|t| discovery::check_target_address(t).err());
         if let Some(problem) = problem {
-            item.report_problem("targets", problem);
+            item.report_validation_error("targets", problem);
         }
 
         let labels = item.read_text_map("labels");
         if labels.contains_key("") {
-            item.report_problem("labels", "\"\" is not a valid label name");
+            item.report_validation_error("labels", "\"\" is not a valid label name");
         }
         groups.push(TargetGroup { targets, labels: labels.into(), source: groups.len().to_string() });
-        item.finish()
+        item.into_effective_config()
     });
     groups
 }
@@ -69,20 +69,26 @@ fn read_static_groups(section: &mut Section<'_>, check_addresses: bool) -> Vec<T
 fn read_file_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     let key = "file_sd_configs";
     section.read_subsections(key, "empty or null section in file_sd_configs", |mut item| {
-        let names = item.read_raw_texts("files");
+        let names = item.read_raw_text_list("files");
         if names.is_empty() {
-            item.report_problem("files", "file service discovery config must contain at least one path name");
+            item.report_validation_error(
+                "files",
+                "file service discovery config must contain at least one path name",
+            );
         }
         if let Some(invalid) = names.iter().find(|name| !is_valid_file_sd_pattern(name)) {
-            item.report_problem("files", format!("path name {invalid:?} is not valid for file discovery"));
+            item.report_validation_error(
+                "files",
+                format!("path name {invalid:?} is not valid for file discovery"),
+            );
         }
 
         let patterns: Vec<String> =
             names.iter().map(|name| item.reader.resolve_path(name).to_string_lossy().into_owned()).collect();
-        item.put_effective("files", EffectiveValue::from_texts(&patterns));
+        item.record_effective_value("files", EffectiveValue::from_string_list(&patterns));
         let refresh = item.read_duration_or("refresh_interval", 5 * 60_000);
         sources.push(Discovery::File { patterns, refresh: duration_from_ms(refresh) });
-        item.finish()
+        item.into_effective_config()
     });
 }
 
@@ -102,16 +108,16 @@ fn read_http_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
         let http = http::read_client_config(&mut item, true);
         let refresh = item.read_duration_or("refresh_interval", 60_000);
         match item.read_url("url") {
-            None => item.report_problem("url", "URL is missing"),
+            None => item.report_validation_error("url", "URL is missing"),
             Some(url) => {
                 let text = url.expose();
                 let host = text
                     .split_once("://")
                     .map_or("", |(_, rest)| rest.split(['/', '?']).next().unwrap_or(""));
                 if !text.starts_with("http://") && !text.starts_with("https://") {
-                    item.report_problem("url", "URL scheme must be 'http' or 'https'");
+                    item.report_validation_error("url", "URL scheme must be 'http' or 'https'");
                 } else if host.is_empty() {
-                    item.report_problem("url", "host is missing in URL");
+                    item.report_validation_error("url", "host is missing in URL");
                 }
                 sources.push(Discovery::Http {
                     url,
@@ -120,7 +126,7 @@ fn read_http_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
                 });
             }
         }
-        item.finish()
+        item.into_effective_config()
     });
 }
 
@@ -128,7 +134,7 @@ fn report_unsupported_mechanisms(section: &mut Section<'_>) {
     for kind in UNSUPPORTED_MECHANISMS {
         let key = format!("{kind}_sd_configs");
         if section.has_value(&key) {
-            section.mark_key_inactive(&key);
+            section.record_key_without_effect(&key);
             let message = format!("{} is not supported: it discovers no targets", section.key_path(&key));
             section.reader.report_unsupported(section.value_position(&key), &message);
         }
@@ -138,7 +144,7 @@ fn report_unsupported_mechanisms(section: &mut Section<'_>) {
 
 /// Reads `<name>_sd_configs` for a discovery mechanism that is polled for its targets.
 /// `default_refresh_ms` is the refresh interval of items that set none.
-fn read_polled_sd(
+fn read_polled_sd_configs(
     section: &mut Section<'_>,
     sources: &mut Vec<Discovery>,
     (name, default_refresh_ms): (&str, i64),
@@ -151,13 +157,13 @@ fn read_polled_sd(
         if let Some(kind) = read(&mut item, &mut http) {
             sources.push(Discovery::Refreshed(Box::new(Refreshed { kind, refresh, http })));
         }
-        item.finish()
+        item.into_effective_config()
     });
 }
 
-/// Reads `<name>_sd_configs` like [`read_polled_sd`], for discovery mechanisms that take no HTTP
-/// client keys.
-fn read_polled_sd_without_client(
+/// Reads `<name>_sd_configs` like [`read_polled_sd_configs`], for discovery mechanisms that take no
+/// HTTP client keys.
+fn read_polled_sd_configs_without_http(
     section: &mut Section<'_>,
     sources: &mut Vec<Discovery>,
     (name, default_refresh_ms): (&str, i64),
@@ -173,7 +179,7 @@ fn read_polled_sd_without_client(
                 http: HttpConfig::default(),
             })));
         }
-        item.finish()
+        item.into_effective_config()
     });
 }
 
@@ -181,7 +187,7 @@ fn read_polled_sd_without_client(
 fn read_required_text(item: &mut Section<'_>, key: &str, message: &str) -> String {
     let text = item.read_text(key);
     if text.is_none() {
-        item.report_problem(key, message);
+        item.report_validation_error(key, message);
     }
     text.unwrap_or_default()
 }
@@ -190,7 +196,7 @@ fn read_required_text(item: &mut Section<'_>, key: &str, message: &str) -> Strin
 fn read_required_secret(item: &mut Section<'_>, key: &str, message: &str) -> Secret {
     let secret = item.read_secret(key);
     if secret.is_none() {
-        item.report_problem(key, message);
+        item.report_validation_error(key, message);
     }
     secret.unwrap_or_default()
 }
@@ -201,14 +207,14 @@ fn read_sd_role<T: Copy>(item: &mut Section<'_>, roles: &[(&str, T)], default: O
     let names: Vec<&str> = roles.iter().map(|(name, _)| *name).collect();
     let name = item.read_raw_text("role").or(default.map(str::to_owned)).filter(|name| !name.is_empty());
     let Some(name) = name else {
-        item.report_problem("role", format!("role missing (one of: {})", names.join(", ")));
+        item.report_validation_error("role", format!("role missing (one of: {})", names.join(", ")));
         return None;
     };
 
-    item.put_effective("role", EffectiveValue::Text(name.clone()));
+    item.record_effective_value("role", EffectiveValue::Text(name.clone()));
     let matched = roles.iter().find(|(matched, _)| *matched == name);
     if matched.is_none() {
-        item.report_problem("role", format!("unknown role {name:?} (one of: {})", names.join(", ")));
+        item.report_validation_error("role", format!("unknown role {name:?} (one of: {})", names.join(", ")));
     }
     matched.map(|(_, role)| *role)
 }
@@ -217,8 +223,8 @@ fn read_sd_filters(item: &mut Section<'_>) -> Vec<Filter> {
     let mut filters = Vec::new();
     item.read_subsections("filters", "empty or null section in filters", |mut filter| {
         let name = filter.read_text("name").unwrap_or_default();
-        filters.push(Filter { name, values: filter.read_texts("values") });
-        filter.finish()
+        filters.push(Filter { name, values: filter.read_text_list("values") });
+        filter.into_effective_config()
     });
     filters
 }
@@ -226,7 +232,7 @@ fn read_sd_filters(item: &mut Section<'_>) -> Vec<Filter> {
 fn read_port(item: &mut Section<'_>, default: u16) -> u16 {
     let port = item.read_number_or("port", default.into());
     u16::try_from(port).unwrap_or_else(|_| {
-        item.report_problem("port", format!("{port} is not a valid port"));
+        item.report_validation_error("port", format!("{port} is not a valid port"));
         default
     })
 }
@@ -235,13 +241,13 @@ fn read_port(item: &mut Section<'_>, default: u16) -> u16 {
 fn read_server_url(item: &mut Section<'_>, key: &str) -> Option<Secret> {
     let url = item.read_url(key);
     if url.is_none() {
-        item.report_problem(key, format!("{key} missing"));
+        item.report_validation_error(key, format!("{key} missing"));
     }
     url
 }
 
 /// Validates the targets of `groups` for `isobar check config`.
-pub(crate) fn check_target_groups(groups: &[TargetGroup], job: &scrape::JobConfig) -> Result<(), String> {
+pub(crate) fn validate_target_groups(groups: &[TargetGroup], job: &scrape::JobConfig) -> Result<(), String> {
     for group in groups {
         for target in &group.targets {
             scrape::populate_labels(target, &group.labels, job).map_err(|error| {

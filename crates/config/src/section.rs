@@ -79,7 +79,11 @@ impl<'a> Reader<'a> {
     }
 
     /// Records a validation error at `position`.
-    pub(crate) fn report_problem(&self, position: impl Into<ConfigPosition>, message: impl Into<String>) {
+    pub(crate) fn report_validation_error(
+        &self,
+        position: impl Into<ConfigPosition>,
+        message: impl Into<String>,
+    ) {
         let ConfigPosition { line, column } = position.into();
         let mut problems = self.problems.borrow_mut();
         if problems.len() < MAX_PROBLEMS {
@@ -88,7 +92,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Records that a configuration key is accepted but has no effect.
-    pub(crate) fn mark_key_inactive(&self, key: impl Into<String>) {
+    pub(crate) fn record_key_without_effect(&self, key: impl Into<String>) {
         self.inactive_keys.borrow_mut().push(key.into());
     }
 
@@ -104,7 +108,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Records a file that the configuration refers to.
-    pub(crate) fn record_file(&self, purpose: &'static str, path: &Path) {
+    pub(crate) fn record_referenced_file(&self, purpose: &'static str, path: &Path) {
         self.files.borrow_mut().push((purpose, path.to_owned()));
     }
 
@@ -170,7 +174,10 @@ impl<'a> Section<'a> {
             Kind::Map(pairs) => pairs.iter().map(entry).collect(),
             Kind::Null => Vec::new(),
             _ => {
-                reader.report_problem(node, format!("{} must be a mapping", display_path(&path)));
+                reader.report_validation_error(
+                    node,
+                    format!("{} must be a mapping", format_config_key_path(&path)),
+                );
                 Vec::new()
             }
         };
@@ -179,15 +186,15 @@ impl<'a> Section<'a> {
 
     /// Reports the keys that were never read as unknown, and returns the section's part of the
     /// effective configuration.
-    pub(crate) fn finish(self) -> EffectiveValue {
+    pub(crate) fn into_effective_config(self) -> EffectiveValue {
         for Entry { name, key, .. } in self.entries.iter().filter(|entry| !entry.is_consumed) {
             let hint = match self.suggest_similar_key(name) {
                 Some(suggestion) => format!(", did you mean {suggestion}?"),
                 None => String::new(),
             };
-            self.reader.report_problem(
+            self.reader.report_validation_error(
                 *key,
-                format!("field {name} not found in {}{hint}", display_path(&self.path)),
+                format!("field {name} not found in {}{hint}", format_config_key_path(&self.path)),
             );
         }
         EffectiveValue::Map(self.effective)
@@ -203,7 +210,7 @@ impl<'a> Section<'a> {
 
     /// Marks `key` as consumed and returns its value: `None` if it is absent, `Some(None)` if it is
     /// null.
-    fn consume_key(&mut self, key: &str) -> Option<Option<&'a Node>> {
+    fn consume_yaml_key(&mut self, key: &str) -> Option<Option<&'a Node>> {
         let Some(entry) = self.entries.iter_mut().find(|entry| entry.name == key) else {
             self.absent_keys.push(key.to_owned());
             return None;
@@ -215,7 +222,7 @@ impl<'a> Section<'a> {
     /// Marks `key` as consumed and returns its YAML value. Returns `None` if the value is absent or
     /// null.
     pub(crate) fn get(&mut self, key: &str) -> Option<&'a Node> {
-        self.consume_key(key).flatten()
+        self.consume_yaml_key(key).flatten()
     }
 
     /// Returns the section's keys that satisfy `predicate`, in file order.
@@ -235,20 +242,20 @@ impl<'a> Section<'a> {
     }
 
     /// Records a validation error at the value of `key`, or at the section if the key is absent.
-    pub(crate) fn report_problem(&self, key: &str, message: impl Into<String>) {
-        self.reader.report_problem(self.value_position(key), message);
+    pub(crate) fn report_validation_error(&self, key: &str, message: impl Into<String>) {
+        self.reader.report_validation_error(self.value_position(key), message);
     }
 
     /// Records that the configuration key `key` is accepted but has no effect, if it has a value.
-    pub(crate) fn mark_key_inactive(&self, key: &str) {
+    pub(crate) fn record_key_without_effect(&self, key: &str) {
         if self.has_value(key) {
             let dot = if self.path.is_empty() { "" } else { "." };
-            self.reader.mark_key_inactive(format!("{}{dot}{key}", self.path));
+            self.reader.record_key_without_effect(format!("{}{dot}{key}", self.path));
         }
     }
 
     /// Records the value of `key` in the effective configuration.
-    pub(crate) fn put_effective(&mut self, key: &str, value: EffectiveValue) {
+    pub(crate) fn record_effective_value(&mut self, key: &str, value: EffectiveValue) {
         self.effective.push((key.to_owned(), value));
     }
 
@@ -260,9 +267,9 @@ impl<'a> Section<'a> {
     /// Reads a scalar as a string without recording it in the effective configuration. Returns
     /// `None` if the key is absent.
     pub(crate) fn read_raw_text(&mut self, key: &str) -> Option<String> {
-        let Some(node) = self.consume_key(key)? else { return Some(String::new()) };
+        let Some(node) = self.consume_yaml_key(key)? else { return Some(String::new()) };
         if node.scalar_text().is_none() {
-            self.reader.report_problem(node, format!("{} must be a string", self.key_path(key)));
+            self.reader.report_validation_error(node, format!("{} must be a string", self.key_path(key)));
         }
         node.scalar_text().map(str::to_owned)
     }
@@ -271,7 +278,7 @@ impl<'a> Section<'a> {
     /// or empty.
     pub(crate) fn read_text(&mut self, key: &str) -> Option<String> {
         let text = self.read_raw_text(key).filter(|text| !text.is_empty())?;
-        self.put_effective(key, EffectiveValue::Text(text.clone()));
+        self.record_effective_value(key, EffectiveValue::Text(text.clone()));
         Some(text)
     }
 
@@ -279,16 +286,19 @@ impl<'a> Section<'a> {
     /// configuration.
     pub(crate) fn read_text_or(&mut self, key: &str, default: &str) -> String {
         let text = self.read_raw_text(key).unwrap_or_else(|| default.to_owned());
-        self.put_effective(key, EffectiveValue::Text(text.clone()));
+        self.record_effective_value(key, EffectiveValue::Text(text.clone()));
         text
     }
 
     /// Reads a string that must be one of `allowed`, and records it in the effective configuration
     /// if it is set.
-    pub(crate) fn read_one_of(&mut self, key: &str, allowed: &[&str]) -> Option<String> {
+    pub(crate) fn read_enum_string(&mut self, key: &str, allowed: &[&str]) -> Option<String> {
         let text = self.read_text(key)?;
         if !allowed.contains(&text.as_str()) {
-            self.report_problem(key, format!("{key} must be one of {}, got {text:?}", allowed.join(", ")));
+            self.report_validation_error(
+                key,
+                format!("{key} must be one of {}, got {text:?}", allowed.join(", ")),
+            );
             return None;
         }
         Some(text)
@@ -297,7 +307,7 @@ impl<'a> Section<'a> {
     /// Reads a secret and records it masked in the effective configuration.
     pub(crate) fn read_secret(&mut self, key: &str) -> Option<Secret> {
         let text = self.read_raw_text(key).filter(|text| !text.is_empty())?;
-        self.put_effective(key, EffectiveValue::Text(REDACTED.into()));
+        self.record_effective_value(key, EffectiveValue::Text(REDACTED.into()));
         Some(Secret::new(text))
     }
 
@@ -305,7 +315,7 @@ impl<'a> Section<'a> {
     /// values masked.
     pub(crate) fn read_url(&mut self, key: &str) -> Option<Secret> {
         let text = self.read_raw_text(key).filter(|text| !text.is_empty())?;
-        self.put_effective(key, EffectiveValue::Text(redact_url(&text)));
+        self.record_effective_value(key, EffectiveValue::Text(redact_url(&text)));
         Some(Secret::new(text))
     }
 
@@ -314,8 +324,8 @@ impl<'a> Section<'a> {
     pub(crate) fn read_file_path(&mut self, key: &str, purpose: &'static str) -> Option<PathBuf> {
         let text = self.read_raw_text(key).filter(|text| !text.is_empty())?;
         let path = self.reader.resolve_path(&text);
-        self.reader.record_file(purpose, &path);
-        self.put_effective(key, EffectiveValue::Text(path.to_string_lossy().into_owned()));
+        self.reader.record_referenced_file(purpose, &path);
+        self.record_effective_value(key, EffectiveValue::Text(path.to_string_lossy().into_owned()));
         Some(path)
     }
 
@@ -323,7 +333,7 @@ impl<'a> Section<'a> {
     /// absent or null, so that it can be inherited.
     pub(crate) fn read_bool(&mut self, key: &str) -> Option<bool> {
         let value = self.read_raw_bool(key).flatten()?;
-        self.put_effective(key, EffectiveValue::Bool(value));
+        self.record_effective_value(key, EffectiveValue::Bool(value));
         Some(value)
     }
 
@@ -331,7 +341,7 @@ impl<'a> Section<'a> {
     /// configuration.
     pub(crate) fn read_bool_or(&mut self, key: &str, default: bool) -> bool {
         let value = self.read_raw_bool(key).map_or(default, |value| value.unwrap_or(false));
-        self.put_effective(key, EffectiveValue::Bool(value));
+        self.record_effective_value(key, EffectiveValue::Bool(value));
         value
     }
 
@@ -350,7 +360,7 @@ impl<'a> Section<'a> {
     pub(crate) fn read_bool_or_false(&mut self, key: &str) -> bool {
         let value = self.read_raw_bool(key).flatten().unwrap_or(false);
         if value {
-            self.put_effective(key, EffectiveValue::Bool(true));
+            self.record_effective_value(key, EffectiveValue::Bool(true));
         }
         value
     }
@@ -358,11 +368,12 @@ impl<'a> Section<'a> {
     /// Reads a boolean without recording it in the effective configuration. Returns `None` if it is
     /// absent or invalid, and `Some(None)` if it is null.
     fn read_raw_bool(&mut self, key: &str) -> Option<Option<bool>> {
-        let Some(node) = self.consume_key(key)? else { return Some(None) };
+        let Some(node) = self.consume_yaml_key(key)? else { return Some(None) };
         match &node.kind {
             Kind::Bool(value, _) => Some(Some(*value)),
             _ => {
-                self.reader.report_problem(node, format!("{} must be true or false", self.key_path(key)));
+                self.reader
+                    .report_validation_error(node, format!("{} must be true or false", self.key_path(key)));
                 None
             }
         }
@@ -373,18 +384,20 @@ impl<'a> Section<'a> {
     pub(crate) fn read_number_or(&mut self, key: &str, default: u64) -> u64 {
         let value = self.read_raw_number(key).filter(|n| *n != 0).unwrap_or(default);
         if value != 0 {
-            self.put_effective(key, EffectiveValue::Number(value));
+            self.record_effective_value(key, EffectiveValue::Number(value));
         }
         value
     }
 
     /// Reads an optional non-negative integer without recording it in the effective configuration.
     pub(crate) fn read_raw_number(&mut self, key: &str) -> Option<u64> {
-        let Some(node) = self.consume_key(key)? else { return Some(0) };
+        let Some(node) = self.consume_yaml_key(key)? else { return Some(0) };
         let value = node.as_integer();
         if value.is_none() {
-            self.reader
-                .report_problem(node, format!("{} must be a non-negative integer", self.key_path(key)));
+            self.reader.report_validation_error(
+                node,
+                format!("{} must be a non-negative integer", self.key_path(key)),
+            );
         }
         value
     }
@@ -394,8 +407,10 @@ impl<'a> Section<'a> {
         let node = self.get(key)?;
         let value = node.as_float().filter(|value| value.is_finite());
         match value {
-            Some(value) => self.put_effective(key, EffectiveValue::Float(value)),
-            None => self.reader.report_problem(node, format!("{} must be a number", self.key_path(key))),
+            Some(value) => self.record_effective_value(key, EffectiveValue::Float(value)),
+            None => {
+                self.reader.report_validation_error(node, format!("{} must be a number", self.key_path(key)))
+            }
         }
         value
     }
@@ -408,7 +423,7 @@ impl<'a> Section<'a> {
         match parse_duration(&text) {
             Ok(ms) => (ms != 0).then_some(ms),
             Err(error) => {
-                self.report_problem(key, error.to_string());
+                self.report_validation_error(key, error.to_string());
                 None
             }
         }
@@ -425,7 +440,7 @@ impl<'a> Section<'a> {
     /// Records a duration in the effective configuration, unless it is 0.
     pub(crate) fn put_effective_duration(&mut self, key: &str, ms: i64) {
         if ms != 0 {
-            self.put_effective(key, EffectiveValue::Text(format_duration(ms)));
+            self.record_effective_value(key, EffectiveValue::Text(format_duration(ms)));
         }
     }
 
@@ -436,7 +451,7 @@ impl<'a> Section<'a> {
         let parsed = text.map(|text| size::parse(&text));
         let bytes = match parsed {
             Some(Err(error)) => {
-                self.report_problem(key, error);
+                self.report_validation_error(key, error);
                 default
             }
             Some(Ok(bytes)) if bytes != 0 => bytes,
@@ -444,7 +459,7 @@ impl<'a> Section<'a> {
         };
 
         if bytes != 0 {
-            self.put_effective(key, EffectiveValue::Text(size::format(bytes)));
+            self.record_effective_value(key, EffectiveValue::Text(size::format(bytes)));
         }
         bytes
     }
@@ -455,31 +470,32 @@ impl<'a> Section<'a> {
         match &node.kind {
             Kind::List(items) => items.iter().collect(),
             _ => {
-                self.reader.report_problem(node, format!("{} must be a list", self.key_path(key)));
+                self.reader.report_validation_error(node, format!("{} must be a list", self.key_path(key)));
                 Vec::new()
             }
         }
     }
 
     /// Reads a list of strings without recording it in the effective configuration.
-    pub(crate) fn read_raw_texts(&mut self, key: &str) -> Vec<String> {
+    pub(crate) fn read_raw_text_list(&mut self, key: &str) -> Vec<String> {
         let mut texts = Vec::new();
         for item in self.read_list_items(key) {
             match item.scalar_text() {
                 Some(text) => texts.push(text.to_owned()),
-                None => self
-                    .reader
-                    .report_problem(item, format!("{} must be a list of strings", self.key_path(key))),
+                None => self.reader.report_validation_error(
+                    item,
+                    format!("{} must be a list of strings", self.key_path(key)),
+                ),
             }
         }
         texts
     }
 
     /// Reads a list of strings and records it in the effective configuration, unless it is empty.
-    pub(crate) fn read_texts(&mut self, key: &str) -> Vec<String> {
-        let texts = self.read_raw_texts(key);
+    pub(crate) fn read_text_list(&mut self, key: &str) -> Vec<String> {
+        let texts = self.read_raw_text_list(key);
         if !texts.is_empty() {
-            self.put_effective(key, EffectiveValue::from_texts(&texts));
+            self.record_effective_value(key, EffectiveValue::from_string_list(&texts));
         }
         texts
     }
@@ -495,7 +511,7 @@ impl<'a> Section<'a> {
         }
         if !map.is_empty() {
             let pairs = map.iter().map(|(k, v)| (k.clone(), EffectiveValue::Text(v.clone()))).collect();
-            self.put_effective(key, EffectiveValue::Map(pairs));
+            self.record_effective_value(key, EffectiveValue::Map(pairs));
         }
         map
     }
@@ -509,7 +525,7 @@ impl<'a> Section<'a> {
     /// Returns a reader for the YAML mapping under `key`, treating a null as an empty mapping.
     pub(crate) fn nullable_subsection(&mut self, key: &str) -> Option<Self> {
         let path = self.key_path(key);
-        self.consume_key(key);
+        self.consume_yaml_key(key);
         let entry = self.entries.iter().find(|entry| entry.name == key)?;
         Some(Self::new(self.reader, entry.value, path))
     }
@@ -538,13 +554,13 @@ impl<'a> Section<'a> {
         let mut effective_items = Vec::new();
         for (i, item) in self.read_list_items(key).into_iter().enumerate() {
             if item.kind == Kind::Null {
-                self.reader.report_problem(item, null_message);
+                self.reader.report_validation_error(item, null_message);
                 continue;
             }
             effective_items.push(read(Self::new(self.reader, item, format!("{}[{i}]", self.key_path(key)))));
         }
         if !effective_items.is_empty() {
-            self.put_effective(key, EffectiveValue::List(effective_items));
+            self.record_effective_value(key, EffectiveValue::List(effective_items));
         }
     }
 
@@ -553,12 +569,12 @@ impl<'a> Section<'a> {
     pub(crate) fn read_unvalidated_value(&mut self, key: &str) {
         if let Some(node) = self.get(key) {
             let masked = mask_secrets(node, key);
-            self.put_effective(key, masked);
+            self.record_effective_value(key, masked);
         }
     }
 }
 
-fn display_path(path: &str) -> &str {
+fn format_config_key_path(path: &str) -> &str {
     if path.is_empty() { "the configuration" } else { path }
 }
 

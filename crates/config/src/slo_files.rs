@@ -22,7 +22,7 @@ pub(crate) fn read_default_slo_period(block: &mut Section<'_>) -> SloPeriod {
     match block.read_duration_or("slo_period", 0) {
         0 => SloPeriod::default(),
         ms => SloPeriod::from_ms(ms)
-            .map_err(|error| block.report_problem("slo_period", error))
+            .map_err(|error| block.report_validation_error("slo_period", error))
             .unwrap_or_default(),
     }
 }
@@ -91,7 +91,7 @@ impl LoadedConfig {
         for (pattern, scope) in &self.isobar.slo_files {
             let paths = self
                 .sources
-                .cached_glob(pattern)
+                .expand_glob_cached(pattern)
                 .map_err(|error| format!("error retrieving SLO files for {pattern}: {error}"))?;
             if paths.is_empty() {
                 if !golang::glob::has_glob_metacharacter(pattern) {
@@ -104,7 +104,7 @@ impl LoadedConfig {
                 let file = path.to_string_lossy().into_owned();
                 let parsed = self
                     .sources
-                    .cached_text(&path, crate::read_text_file)
+                    .read_file_cached(&path, crate::read_text_file)
                     .and_then(|text| self.parse_slo_groups(&file, &text, *scope, options))
                     .map_err(|error| format!("{file}: {error}"))?;
 

@@ -37,7 +37,7 @@ impl std::fmt::Debug for ConfigSources {
 
 impl ConfigSources {
     /// Returns the cached text of the file at `path`, calling `read` on the first access.
-    pub fn cached_text<E>(
+    pub fn read_file_cached<E>(
         &self,
         path: &Path,
         read: impl FnOnce(&Path) -> Result<String, E>,
@@ -51,7 +51,7 @@ impl ConfigSources {
     }
 
     /// Returns the paths that the glob `pattern` matches. The result of the first call is cached.
-    pub fn cached_glob(&self, pattern: &str) -> io::Result<Vec<PathBuf>> {
+    pub fn expand_glob_cached(&self, pattern: &str) -> io::Result<Vec<PathBuf>> {
         if let Some(paths) = self.0.lock().patterns.get(pattern) {
             return Ok(paths.clone());
         }

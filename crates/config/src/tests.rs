@@ -10,7 +10,9 @@ use scrape::{Escaping, ScrapeProtocol};
 use crate::*;
 
 fn load_config_text(text: &str) -> Result<LoadedConfig, ConfigError> {
-    load_str(text, "p.yml", Path::new("/etc/p"), &|name| (name == "ZONE").then(|| "z1".to_owned()))
+    load_config_from_str(text, "p.yml", Path::new("/etc/p"), &|name| {
+        (name == "ZONE").then(|| "z1".to_owned())
+    })
 }
 
 fn load_valid_config(text: &str) -> LoadedConfig {
@@ -663,7 +665,7 @@ fn proxy_from_environment_reads_the_proxy_variables() {
     let text = "scrape_configs:\n- job_name: j\n  proxy_from_environment: true\n";
     let proxy_with = |variables: &[(&str, &str)]| {
         let env = |name: &str| variables.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
-        let loaded = load_str(text, "p.yml", Path::new("/"), &env).unwrap();
+        let loaded = load_config_from_str(text, "p.yml", Path::new("/"), &env).unwrap();
         assert!(loaded.inactive_keys.is_empty());
         loaded.scrape.jobs[0].http.proxy.clone()
     };

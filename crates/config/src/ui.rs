@@ -67,7 +67,7 @@ struct ServiceMetrics {
 
 pub(crate) fn read_ui_config(block: &mut Section<'_>) -> UiConfig {
     let dashboards: Vec<String> = block
-        .read_texts("dashboards")
+        .read_text_list("dashboards")
         .iter()
         .map(|name| block.reader.resolve_path(name).to_string_lossy().into_owned())
         .collect();
@@ -77,7 +77,7 @@ pub(crate) fn read_ui_config(block: &mut Section<'_>) -> UiConfig {
         url.contains("{trace_id}") && ["http://", "https://"].iter().any(|scheme| url.starts_with(scheme))
     };
     if !trace_url.iter().all(is_valid) {
-        block.report_problem(
+        block.report_validation_error(
             "trace_url",
             "trace_url must begin with http:// or https:// and contain {trace_id}",
         );
@@ -86,7 +86,7 @@ pub(crate) fn read_ui_config(block: &mut Section<'_>) -> UiConfig {
     let mut services = Vec::new();
     block.read_subsections("services", "empty or null section in services", |mut entry| {
         services.push(read_service_metrics(&mut entry));
-        entry.finish()
+        entry.into_effective_config()
     });
     UiConfig {
         dashboards,
@@ -101,18 +101,18 @@ fn read_service_metrics(entry: &mut Section<'_>) -> ServiceMetrics {
     let [requests, duration, saturation] = ["requests", "duration", "saturation"].map(|key| {
         let name = entry.read_text(key)?;
         if name.is_empty() || name.contains(['{', '(', ' ']) {
-            entry.report_problem(key, format!("{key} must be a metric name"));
+            entry.report_validation_error(key, format!("{key} must be a metric name"));
         }
         Some(name)
     });
     if requests.is_none() && duration.is_none() {
-        entry.report_problem("requests", "a service requires requests or duration");
+        entry.report_validation_error("requests", "a service requires requests or duration");
     }
 
     let errors = entry.read_text("errors").and_then(|text| {
         let parsed = promql::parse_selector(&text, &ParseOptions::default());
         let matchers = parsed.map_err(|error| {
-            entry.report_problem(
+            entry.report_validation_error(
                 "errors",
                 format!("errors must be a selector such as {{result=\"failed\"}}: {error}"),
             )
@@ -120,19 +120,25 @@ fn read_service_metrics(entry: &mut Section<'_>) -> ServiceMetrics {
         Some(format!("{{{}}}", matchers.ok()?.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")))
     });
 
-    ServiceMetrics { requests, duration, saturation, errors, unit: entry.read_one_of("unit", &["s", "ms"]) }
+    ServiceMetrics {
+        requests,
+        duration,
+        saturation,
+        errors,
+        unit: entry.read_enum_string("unit", &["s", "ms"]),
+    }
 }
 
 fn read_dashboard_config_maps(block: &mut Section<'_>) -> Option<DashboardConfigMaps> {
     let mut section = block.subsection("dashboard_configmaps")?;
     let client = crate::http::read_client_config(&mut section, true);
     let access = read_kubernetes_api_access(&mut section, client, false);
-    let namespaces = section.read_texts("namespaces");
+    let namespaces = section.read_text_list("namespaces");
     let selector = section.read_text_or("selector", "grafana_dashboard");
     if let Err(problem) = check_label_selector(&selector) {
-        section.report_problem("selector", problem);
+        section.report_validation_error("selector", problem);
     }
-    let effective = section.finish();
-    block.put_effective("dashboard_configmaps", effective);
+    let effective = section.into_effective_config();
+    block.record_effective_value("dashboard_configmaps", effective);
     Some(DashboardConfigMaps { access: access?, namespaces, selector })
 }

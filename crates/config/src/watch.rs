@@ -54,7 +54,7 @@ pub fn config_fingerprint(path: &Path) -> Result<u64, String> {
     let Ok(tree) = parse_yaml(&text) else { return Ok(hasher.finish()) };
     let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
     let mut top = Section::new(&reader, &tree, "");
-    let names = ["rule_files", "scrape_config_files"].map(|key| top.read_raw_texts(key)).concat();
+    let names = ["rule_files", "scrape_config_files"].map(|key| top.read_raw_text_list(key)).concat();
     let mut patterns: Vec<PathBuf> = names.iter().map(|name| reader.resolve_path(name)).collect();
 
     if let Some(name) = top
@@ -80,7 +80,7 @@ pub fn config_fingerprint(path: &Path) -> Result<u64, String> {
         patterns.extend(files.into_iter().flatten().map(|(pattern, _)| pattern.into()));
     }
     if let Some(mut block) = top.subsection("isobar") {
-        patterns.extend(block.read_raw_texts("slo_files").iter().map(|name| reader.resolve_path(name)));
+        patterns.extend(block.read_raw_text_list("slo_files").iter().map(|name| reader.resolve_path(name)));
     }
 
     for pattern in patterns {

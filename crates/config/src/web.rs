@@ -31,10 +31,10 @@ const TLS_VERSIONS: [&str; 4] = ["TLS10", "TLS11", "TLS12", "TLS13"];
 /// certificate.
 pub fn load_web_config(path: &Path) -> Result<Web, ConfigError> {
     let file = path.to_string_lossy().into_owned();
-    let text = read_text_file(path).map_err(|message| ConfigError::for_whole_file(&file, message))?;
+    let text = read_text_file(path).map_err(|message| ConfigError::without_line_position(&file, message))?;
     let dir = path.parent().unwrap_or(Path::new(""));
     let settings = parse_web_settings(&text, &file, dir)?;
-    Web::new(settings).map_err(|message| ConfigError::for_whole_file(&file, message))
+    Web::new(settings).map_err(|message| ConfigError::without_line_position(&file, message))
 }
 
 /// Parses the web settings in `text`. Relative paths are resolved against `dir`.
@@ -51,25 +51,25 @@ fn parse_web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings,
         for user in users.keys_matching(|_| true) {
             let hash = users.read_secret(user).map(|hash| hash.expose().to_owned()).unwrap_or_default();
             if let Err(reason) = validate_bcrypt_hash(&hash) {
-                users.report_problem(user, format!("basic_auth_users: user {user:?}: {reason}"));
+                users.report_validation_error(user, format!("basic_auth_users: user {user:?}: {reason}"));
             }
             settings.users.insert(user.to_owned(), hash);
         }
-        users.finish();
+        users.into_effective_config();
     }
 
     if let Some(mut isobar_block) = top.subsection("isobar") {
         read_bearer_tokens(&mut isobar_block, &mut settings);
         read_user_roles(&mut isobar_block, &mut settings);
         read_user_tenants(&mut isobar_block, &mut settings);
-        isobar_block.finish();
+        isobar_block.into_effective_config();
     }
 
     if let Some(mut limit) = top.subsection("rate_limit") {
         let interval = limit.read_raw_duration("interval").unwrap_or(0);
         let burst = limit.read_raw_number("burst").unwrap_or(0);
         if interval > 0 && burst == 0 {
-            limit.report_problem(
+            limit.report_validation_error(
                 "burst",
                 "rate_limit: burst must be at least 1, or every request would be rejected",
             );
@@ -77,10 +77,10 @@ fn parse_web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings,
         if interval > 0 {
             settings.rate_limit = Some((Duration::from_millis(interval.unsigned_abs()), burst));
         }
-        limit.finish();
+        limit.into_effective_config();
     }
 
-    top.finish();
+    top.into_effective_config();
     let (mut problems, ..) = reader.into_diagnostics_and_files();
     if !problems.is_empty() {
         problems.sort_by_key(|p| (p.line, p.column));
@@ -103,13 +103,13 @@ fn read_tls_server_config(top: &mut Section<'_>) -> Option<TlsServerSettings> {
     settings.key = read_inline_or_file_pem(&mut section, "key", "key_file", "key");
     settings.client_ca = read_inline_or_file_pem(&mut section, "client_ca", "client_ca_file", "client CA");
     if is_enabled && settings.cert.is_empty() && !section.has_value("cert_file") {
-        section.report_problem("", "missing one of cert or cert_file");
+        section.report_validation_error("", "missing one of cert or cert_file");
     }
     if is_enabled && settings.key.is_empty() && !section.has_value("key_file") {
-        section.report_problem("", "missing one of key or key_file");
+        section.report_validation_error("", "missing one of key or key_file");
     }
 
-    settings.client_auth = match section.read_one_of("client_auth_type", &CLIENT_AUTH_TYPES).as_deref() {
+    settings.client_auth = match section.read_enum_string("client_auth_type", &CLIENT_AUTH_TYPES).as_deref() {
         Some("RequestClientCert") => ClientAuth::RequestClientCert,
         Some("RequireAnyClientCert" | "RequireClientCert") => ClientAuth::RequireAnyClientCert,
         Some("VerifyClientCertIfGiven") => ClientAuth::VerifyClientCertIfGiven,
@@ -117,24 +117,24 @@ fn read_tls_server_config(top: &mut Section<'_>) -> Option<TlsServerSettings> {
         _ => ClientAuth::NoClientCert,
     };
     if section.has_value("client_allowed_sans") {
-        settings.client_allowed_sans = Some(section.read_texts("client_allowed_sans"));
+        settings.client_allowed_sans = Some(section.read_text_list("client_allowed_sans"));
     }
 
     settings.min_version = read_tls_version(&mut section, "min_version").unwrap_or(settings.min_version);
     settings.max_version = read_tls_version(&mut section, "max_version").unwrap_or(settings.max_version);
-    settings.cipher_suites = section.read_texts("cipher_suites");
+    settings.cipher_suites = section.read_text_list("cipher_suites");
     if let Some(unknown) = settings.cipher_suites.iter().find(|name| !is_known_cipher_suite(name)) {
-        section.report_problem("cipher_suites", format!("unknown cipher: {unknown}"));
+        section.report_validation_error("cipher_suites", format!("unknown cipher: {unknown}"));
     }
-    settings.curve_preferences = section.read_texts("curve_preferences");
+    settings.curve_preferences = section.read_text_list("curve_preferences");
     settings.prefer_server_cipher_suites = section.read_bool_or("prefer_server_cipher_suites", true);
 
-    section.finish();
+    section.into_effective_config();
     is_enabled.then_some(settings)
 }
 
 fn read_tls_version(section: &mut Section<'_>, key: &str) -> Option<TlsVersion> {
-    Some(match section.read_one_of(key, &TLS_VERSIONS)?.as_str() {
+    Some(match section.read_enum_string(key, &TLS_VERSIONS)?.as_str() {
         "TLS10" => TlsVersion::Tls10,
         "TLS11" => TlsVersion::Tls11,
         "TLS12" => TlsVersion::Tls12,
@@ -153,15 +153,17 @@ fn read_inline_or_file_pem(
     let file = section.read_file_path(file_key, purpose);
     match (inline, file) {
         (Some(_), Some(_)) => {
-            section
-                .report_problem(file_key, format!("at most one of {key} and {file_key} may be configured"));
+            section.report_validation_error(
+                file_key,
+                format!("at most one of {key} and {file_key} may be configured"),
+            );
             String::new()
         }
         (Some(text), None) => text,
         (None, Some(path)) => match read_text_file(&path) {
             Ok(text) => text,
             Err(error) => {
-                section.report_problem(
+                section.report_validation_error(
                     file_key,
                     format!("failed to read {file_key} ({}): {error}", path.display()),
                 );
@@ -190,12 +192,12 @@ fn read_bearer_tokens(isobar_block: &mut Section<'_>, settings: &mut WebSettings
             }
         };
         if let Some(problem) = problem {
-            section.report_problem(name, format!("isobar.bearer_tokens: token {name:?} {problem}"));
+            section.report_validation_error(name, format!("isobar.bearer_tokens: token {name:?} {problem}"));
         }
 
         settings.tokens.insert(name.to_owned(), hash.unwrap_or_default().to_owned());
     }
-    section.finish();
+    section.into_effective_config();
 }
 
 fn read_user_roles(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
@@ -203,30 +205,35 @@ fn read_user_roles(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
     for user in section.keys_matching(|_| true) {
         let parse_role = |name: &String| Role::ALL.into_iter().find(|role| role.as_str() == name);
         let roles: Vec<Role> =
-            section.read_texts(user).iter().map(parse_role).collect::<Option<_>>().unwrap_or_default();
+            section.read_text_list(user).iter().map(parse_role).collect::<Option<_>>().unwrap_or_default();
         if !settings.has_user(user) {
-            section.report_problem(user, format!("isobar.user_roles: there is no user or token {user:?}"));
+            section.report_validation_error(
+                user,
+                format!("isobar.user_roles: there is no user or token {user:?}"),
+            );
         } else if roles.is_empty() {
-            section.report_problem(
+            section.report_validation_error(
                 user,
                 format!("isobar.user_roles: the roles of {user:?} must be some of read, write and admin"),
             );
         }
         settings.user_roles.insert(user.to_owned(), roles);
     }
-    section.finish();
+    section.into_effective_config();
 }
 
 fn read_user_tenants(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
     let Some(mut section) = isobar_block.subsection("user_tenants") else { return };
     for user in section.keys_matching(|_| true) {
-        let names = section.read_texts(user);
+        let names = section.read_text_list(user);
         if !settings.has_user(user) {
-            section
-                .report_problem(user, format!("isobar.user_tenants: basic_auth_users has no user {user:?}"));
+            section.report_validation_error(
+                user,
+                format!("isobar.user_tenants: basic_auth_users has no user {user:?}"),
+            );
         }
         if names.is_empty() {
-            section.report_problem(
+            section.report_validation_error(
                 user,
                 format!("isobar.user_tenants: user {user:?} needs at least one tenant"),
             );
@@ -236,7 +243,7 @@ fn read_user_tenants(isobar_block: &mut Section<'_>, settings: &mut WebSettings)
         for name in &names {
             match TenantId::new(name) {
                 Ok(tenant) => tenants.push(tenant),
-                Err(error) => section.report_problem(
+                Err(error) => section.report_validation_error(
                     user,
                     format!("isobar.user_tenants: tenant {name:?} of user {user:?}: {error}"),
                 ),
@@ -244,7 +251,7 @@ fn read_user_tenants(isobar_block: &mut Section<'_>, settings: &mut WebSettings)
         }
         settings.user_tenants.insert(user.to_owned(), tenants);
     }
-    section.finish();
+    section.into_effective_config();
 }
 
 fn read_http_server_config(top: &mut Section<'_>, settings: &mut WebSettings) {
@@ -257,13 +264,13 @@ fn read_http_server_config(top: &mut Section<'_>, settings: &mut WebSettings) {
                 continue;
             }
             if let Err(reason) = validate_response_header(name, &value) {
-                headers.report_problem(name, reason);
+                headers.report_validation_error(name, reason);
             }
             settings.headers.push((name.to_owned(), value));
         }
-        headers.finish();
+        headers.into_effective_config();
     }
-    section.finish();
+    section.into_effective_config();
 }
 
 /// Returns the files to watch for changes: the web configuration file and the TLS files that it

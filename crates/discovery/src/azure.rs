@@ -162,7 +162,7 @@ impl Azure {
 
                     let mut labels = self.machine_labels(machine);
                     labels.set("machine_public_ip", public).set("machine_private_ip", &*private);
-                    return Ok(Some(labels.into_target(join_host_port(&private, self.port), "Azure")));
+                    return Ok(Some(labels.into_target_group(join_host_port(&private, self.port), "Azure")));
                 }
                 _ => {}
             }
@@ -181,7 +181,7 @@ impl Azure {
             .set("tenant_id", &*self.tenant_id)
             .set("machine_resource_group", parts.nth(1).unwrap_or_default())
             .set("machine_scale_set", &**scale_set)
-            .set_from_json(
+            .set_labels_from_json_pointers(
                 value,
                 &[
                     ("machine_id", "/id"),
@@ -192,7 +192,7 @@ impl Azure {
                     ("machine_size", "/properties/hardwareProfile/vmSize"),
                 ],
             )
-            .set_from_map("machine_tag_", &value["tags"]);
+            .set_labels_from_json_map("machine_tag_", &value["tags"]);
         labels
     }
 

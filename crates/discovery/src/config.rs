@@ -37,7 +37,8 @@ pub enum Discovery {
 }
 
 impl Discovery {
-    /// Returns the HTTP client settings of this source, if the configuration has any.
+    /// Returns the HTTP client settings of this service discovery mechanism, if its configuration
+    /// has any.
     pub fn http_config(&self) -> Option<&HttpConfig> {
         match self {
             Self::Static(_) | Self::File { .. } => None,

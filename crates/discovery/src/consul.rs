@@ -88,7 +88,7 @@ impl Consul {
         let node = &instance["Node"];
         let service = &instance["Service"];
         let mut labels = MetaLabels::new("__meta_consul_");
-        labels.set_from_json(
+        labels.set_labels_from_json_pointers(
             instance,
             &[
                 ("address", "/Node/Address"),
@@ -106,9 +106,9 @@ impl Consul {
             .set("service", name)
             .set("tags", join_with_enclosing_separators(&json_strings(&service["Tags"]), &self.tag_separator))
             .set("health", aggregate_health(&instance["Checks"]))
-            .set_from_map("metadata_", &node["Meta"])
-            .set_from_map("service_metadata_", &service["Meta"])
-            .set_from_map("tagged_address_", &node["TaggedAddresses"]);
+            .set_labels_from_json_map("metadata_", &node["Meta"])
+            .set_labels_from_json_map("service_metadata_", &service["Meta"])
+            .set_labels_from_json_map("tagged_address_", &node["TaggedAddresses"]);
 
         let service_address = json_scalar_to_string(&service["Address"]);
         let address = if service_address.is_empty() {
@@ -116,7 +116,7 @@ impl Consul {
         } else {
             service_address
         };
-        labels.into_target(join_host_port(&address, json_scalar_to_string(&service["Port"])), name)
+        labels.into_target_group(join_host_port(&address, json_scalar_to_string(&service["Port"])), name)
     }
 }
 
@@ -138,7 +138,7 @@ fn aggregate_health(checks: &Value) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::super::refresh::Kind;
-    use super::super::refresh::tests::{discover_as_text, start_mock_service};
+    use super::super::refresh::tests::{discover_and_format_targets, start_mock_service};
     use super::*;
 
     const WEB: &str = r#"[{
@@ -175,7 +175,7 @@ mod tests {
         ])
         .await;
 
-        let got = discover_as_text(Kind::Consul(consul_config(server.url("")))).await;
+        let got = discover_and_format_targets(Kind::Consul(consul_config(server.url("")))).await;
         let (bad, rest) = got.split_once('\n').unwrap();
         assert!(bad.contains("/v1/health/service/bad") && bad.contains("404"), "{bad}");
         assert_eq!(
@@ -209,7 +209,7 @@ mod tests {
             ..consul_config(server.url(""))
         };
 
-        assert_eq!(discover_as_text(Kind::Consul(narrow)).await, "");
+        assert_eq!(discover_and_format_targets(Kind::Consul(narrow)).await, "");
         assert_eq!(server.take_requests().len(), 2);
     }
 }

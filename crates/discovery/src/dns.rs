@@ -34,19 +34,22 @@ pub struct Dns {
 }
 
 impl Dns {
-    pub(crate) async fn fetch_targets_by_name(&self) -> Result<TargetsByQuery, ApiError> {
+    pub(crate) async fn fetch_targets_by_dns_name(&self) -> Result<TargetsByQuery, ApiError> {
         // Read `resolv.conf` at each refresh, because it changes with the network.
         let resolver = Resolver::from_file(Path::new(RESOLV_CONF)).await?;
-        Ok(self.resolve_names(&resolver).await)
+        Ok(self.resolve_dns_names_to_targets(&resolver).await)
     }
 
-    async fn resolve_names(&self, resolver: &Resolver) -> TargetsByQuery {
+    async fn resolve_dns_names_to_targets(&self, resolver: &Resolver) -> TargetsByQuery {
         let resolve = |name: &String| {
             let name = name.clone();
             async move {
                 let records = resolver.look_up_records(&name, self.kind).await;
                 let targets = records.map(|records| {
-                    records.iter().filter_map(|record| self.build_target(&name, record)).collect()
+                    records
+                        .iter()
+                        .filter_map(|record| self.build_target_from_dns_record(&name, record))
+                        .collect()
                 });
                 (name, targets)
             }
@@ -54,7 +57,7 @@ impl Dns {
         join_all(self.names.iter().map(resolve)).await
     }
 
-    fn build_target(&self, name: &str, record: &Record) -> Option<TargetGroup> {
+    fn build_target_from_dns_record(&self, name: &str, record: &Record) -> Option<TargetGroup> {
         let mut labels = MetaLabels::new("__meta_dns_");
         labels.set("name", name);
         let host = |name: &String| name.trim_end_matches('.').to_owned();
@@ -74,11 +77,11 @@ impl Dns {
                 labels.set("ns_record_target", target);
                 join_host_port(&host(target), self.port)
             }
-            // Skip other records, such as the CNAME records that precede the addresses that they
-            // resolve to.
+            // Skip other DNS record types, such as the CNAME records that precede the addresses
+            // that they resolve to.
             Record::Other => return None,
         };
-        Some(labels.into_target(address, name))
+        Some(labels.into_target_group(address, name))
     }
 }
 

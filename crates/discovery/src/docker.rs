@@ -79,20 +79,20 @@ async fn fetch_network_labels(
         let mut labels = MetaLabels::new(prefix);
         let flag = |name: &str| network[name].as_bool().unwrap_or(false).to_string();
         labels
-            .set_from_json(
+            .set_labels_from_json_pointers(
                 network,
                 &[("network_id", "/Id"), ("network_name", "/Name"), ("network_scope", "/Scope")],
             )
             .set("network_internal", flag("Internal"))
             .set("network_ingress", flag("Ingress"))
-            .set_from_map("network_label_", &network["Labels"]);
+            .set_labels_from_json_map("network_label_", &network["Labels"]);
         (json_scalar_to_string(&network["Id"]), labels)
     };
     Ok(networks.iter().map(labels).collect())
 }
 
 impl Docker {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_container_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let containers = fetch_docker_objects(api, &self.host, "/containers/json", &self.filters).await?;
         let networks = fetch_network_labels(api, &self.host, "__meta_docker_").await?;
         let by_id: BTreeMap<String, &Value> =
@@ -145,7 +145,7 @@ impl Docker {
     ) {
         let mut common = MetaLabels::new("__meta_docker_");
         common
-            .set_from_json(
+            .set_labels_from_json_pointers(
                 container,
                 &[
                     ("container_id", "/Id"),
@@ -155,7 +155,7 @@ impl Docker {
                     ("container_image_id", "/ImageID"),
                 ],
             )
-            .set_from_map("container_label_", &container["Labels"]);
+            .set_labels_from_json_map("container_label_", &container["Labels"]);
 
         let v4 = json_scalar_to_string(&attachment["IPAddress"]);
         let ip = if v4.is_empty() { json_scalar_to_string(&attachment["GlobalIPv6Address"]) } else { v4 };
@@ -168,14 +168,17 @@ impl Docker {
         let ports = container["Ports"].as_array().into_iter().flatten();
         for port in ports.filter(|port| port["Type"] == "tcp") {
             let mut labels = common.clone();
-            labels.set_from_json(port, &[("port_private", "/PrivatePort")]);
+            labels.set_labels_from_json_pointers(port, &[("port_private", "/PrivatePort")]);
             if port["PublicPort"].as_u64().is_some_and(|port| port > 0) {
-                labels.set_from_json(port, &[("port_public", "/PublicPort"), ("port_public_ip", "/IP")]);
+                labels.set_labels_from_json_pointers(
+                    port,
+                    &[("port_public", "/PublicPort"), ("port_public_ip", "/IP")],
+                );
             }
-            targets.push(
-                labels
-                    .into_target(join_host_port(&ip, json_scalar_to_string(&port["PrivatePort"])), "Docker"),
-            );
+            targets.push(labels.into_target_group(
+                join_host_port(&ip, json_scalar_to_string(&port["PrivatePort"])),
+                "Docker",
+            ));
         }
 
         if targets.len() == count_before {
@@ -183,7 +186,7 @@ impl Docker {
                 true => self.host_networking_host.clone(),
                 false => join_host_port(&ip, self.port),
             };
-            targets.push(common.into_target(address, "Docker"));
+            targets.push(common.into_target_group(address, "Docker"));
         }
     }
 }
@@ -191,7 +194,7 @@ impl Docker {
 #[cfg(test)]
 mod tests {
     use super::super::refresh::Kind;
-    use super::super::refresh::tests::{discover_as_text, start_mock_service};
+    use super::super::refresh::tests::{discover_and_format_targets, start_mock_service};
     use super::*;
 
     const CONTAINERS: &str = r#"[
@@ -233,11 +236,14 @@ mod tests {
             "localhost docker_container_id=c3 docker_container_name=/host docker_container_network_mode=host\n".into(),
         ];
 
-        assert_eq!(discover_as_text(Kind::Docker(docker.clone())).await, want.concat());
+        assert_eq!(discover_and_format_targets(Kind::Docker(docker.clone())).await, want.concat());
         let all_networks = Docker { match_first_network: false, ..docker.clone() };
-        assert_eq!(discover_as_text(Kind::Docker(all_networks)).await.matches("10.2.0.1:").count(), 3);
+        assert_eq!(
+            discover_and_format_targets(Kind::Docker(all_networks)).await.matches("10.2.0.1:").count(),
+            3
+        );
 
         let filters = vec![Filter { name: "name".into(), values: vec!["a".into(), "b".into()] }];
-        assert_eq!(discover_as_text(Kind::Docker(Docker { filters, ..docker })).await, "");
+        assert_eq!(discover_and_format_targets(Kind::Docker(Docker { filters, ..docker })).await, "");
     }
 }

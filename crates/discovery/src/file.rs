@@ -10,7 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::Sender;
 use crate::config::TargetGroup;
-use crate::groups::{read_groups, with_origin_label};
+use crate::groups::{read_target_groups_file, with_origin_label};
 
 /// How often the modification times of the files are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -56,7 +56,7 @@ impl FileSource {
             self = source;
 
             if changed || is_first {
-                sender.send_groups(self.all_groups()).await;
+                sender.send_target_groups(self.all_groups()).await;
             }
             is_first = false;
         }
@@ -88,7 +88,7 @@ impl FileSource {
                 continue;
             }
 
-            match read_groups(&path) {
+            match read_target_groups_file(&path) {
                 Ok(groups) => {
                     let groups = with_origin_label(groups, "__meta_filepath", &path.to_string_lossy());
                     changed |= cached.is_none_or(|(_, old)| *old != groups);

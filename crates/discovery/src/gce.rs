@@ -39,7 +39,7 @@ impl Gce {
             filter: String::new(),
             port: 80,
             tag_separator: ",".into(),
-            environment: google::read_environment(look_up),
+            environment: google::read_google_sdk_environment(look_up),
             server: SERVER.into(),
         }
     }
@@ -69,7 +69,7 @@ impl Gce {
 
             let page: Value = api.send_for_json(request).await?;
             let instances = page["items"].as_array().into_iter().flatten();
-            targets.extend(instances.filter_map(|instance| self.build_target(instance)));
+            targets.extend(instances.filter_map(|instance| self.build_gce_instance_target(instance)));
             next_token = json_scalar_to_string(&page["nextPageToken"]);
             if next_token.is_empty() {
                 return Ok(targets);
@@ -77,10 +77,10 @@ impl Gce {
         }
     }
 
-    fn build_target(&self, instance: &Value) -> Option<TargetGroup> {
+    fn build_gce_instance_target(&self, instance: &Value) -> Option<TargetGroup> {
         let interfaces = instance["networkInterfaces"].as_array().filter(|list| !list.is_empty())?;
         let mut labels = MetaLabels::new("__meta_gce_");
-        labels.set("project", &*self.project).set_from_json(
+        labels.set("project", &*self.project).set_labels_from_json_pointers(
             instance,
             &[
                 ("zone", "/zone"),
@@ -95,7 +95,7 @@ impl Gce {
         );
 
         for interface in interfaces {
-            labels.set_sanitized(
+            labels.set_label_with_sanitized_name(
                 "interface_ipv4_",
                 &json_scalar_to_string(&interface["name"]),
                 json_scalar_to_string(&interface["networkIP"]),
@@ -106,20 +106,20 @@ impl Gce {
             labels.set("tags", join_with_enclosing_separators(&tags, &self.tag_separator));
         }
         for entry in instance["metadata"]["items"].as_array().into_iter().flatten() {
-            labels.set_sanitized(
+            labels.set_label_with_sanitized_name(
                 "metadata_",
                 &json_scalar_to_string(&entry["key"]),
                 json_scalar_to_string(&entry["value"]),
             );
         }
-        labels.set_from_map("label_", &instance["labels"]);
+        labels.set_labels_from_json_map("label_", &instance["labels"]);
 
         let access = &interfaces[0]["accessConfigs"][0];
         if access["type"] == "ONE_TO_ONE_NAT" {
-            labels.set_from_json(access, &[("public_ip", "/natIP")]);
+            labels.set_labels_from_json_pointers(access, &[("public_ip", "/natIP")]);
         }
         let address = format!("{}:{}", json_scalar_to_string(&interfaces[0]["networkIP"]), self.port);
-        Some(labels.into_target(address, format!("GCE_{}_{}", self.project, self.zone)))
+        Some(labels.into_target_group(address, format!("GCE_{}_{}", self.project, self.zone)))
     }
 }
 

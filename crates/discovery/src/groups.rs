@@ -84,13 +84,13 @@ impl<'de> Visitor<'de> for GroupVisitor {
 }
 
 /// Parses a JSON list of target groups.
-pub fn parse_groups_json(text: &[u8]) -> Result<Vec<TargetGroup>, GroupsError> {
+pub fn parse_target_groups_json(text: &[u8]) -> Result<Vec<TargetGroup>, GroupsError> {
     let groups: Option<Vec<Option<RawGroup>>> = serde_json::from_str(&decode(text)?)?;
-    validate_groups(groups)
+    validate_target_groups(groups)
 }
 
 /// Parses a YAML list of target groups.
-pub fn parse_groups_yaml(text: &str) -> Result<Vec<TargetGroup>, GroupsError> {
+pub fn parse_target_groups_yaml(text: &str) -> Result<Vec<TargetGroup>, GroupsError> {
     let root = yaml::parse(text).map_err(|error| GroupsError::Yaml(error.to_string()))?;
     let mut decoder = Decoder::default();
     let items = decoder.list_items(&root, "[]*targetgroup.Group");
@@ -100,7 +100,7 @@ pub fn parse_groups_yaml(text: &str) -> Result<Vec<TargetGroup>, GroupsError> {
         .collect();
     match decoder.into_errors().pop() {
         Some(error) => Err(GroupsError::Yaml(error)),
-        None => validate_groups(Some(groups)),
+        None => validate_target_groups(Some(groups)),
     }
 }
 
@@ -118,20 +118,20 @@ fn decode_yaml_group(decoder: &mut Decoder, node: &yaml::Node) -> RawGroup {
 }
 
 /// Reads a file of target groups, as JSON or YAML depending on its extension.
-pub fn read_groups(path: &Path) -> Result<Vec<TargetGroup>, GroupsError> {
+pub fn read_target_groups_file(path: &Path) -> Result<Vec<TargetGroup>, GroupsError> {
     if std::fs::metadata(path)?.len() > MAX_BYTES {
         return Err(GroupsError::TooLarge);
     }
     let content = std::fs::read(path)?;
     let extension = path.extension().map(|e| e.to_string_lossy().to_ascii_lowercase()).unwrap_or_default();
     match extension.as_str() {
-        "json" => parse_groups_json(&content),
-        "yml" | "yaml" => parse_groups_yaml(&decode(&content)?),
+        "json" => parse_target_groups_json(&content),
+        "yml" | "yaml" => parse_target_groups_yaml(&decode(&content)?),
         _ => Err(GroupsError::Extension(format!(".{extension}"))),
     }
 }
 
-fn validate_groups(groups: Option<Vec<Option<RawGroup>>>) -> Result<Vec<TargetGroup>, GroupsError> {
+fn validate_target_groups(groups: Option<Vec<Option<RawGroup>>>) -> Result<Vec<TargetGroup>, GroupsError> {
     let mut out = Vec::new();
     for (i, group) in groups.unwrap_or_default().into_iter().enumerate() {
         let group = group.ok_or(GroupsError::Null)?;
@@ -161,50 +161,61 @@ mod tests {
     fn json_and_yaml_give_the_same_target_groups() {
         let json = br#"[{"targets": ["a:1", "b"], "labels": {"env": "prod"}}, {"targets": null}]"#;
         let yaml = "- targets: ['a:1', b]\n  labels:\n    env: prod\n- targets:\n";
-        let got = parse_groups_json(json).unwrap();
-        assert_eq!(got, parse_groups_yaml(yaml).unwrap());
+        let got = parse_target_groups_json(json).unwrap();
+        assert_eq!(got, parse_target_groups_yaml(yaml).unwrap());
         assert_eq!(got[0].targets, ["a:1", "b"]);
         assert_eq!(&got[0].labels["env"], "prod");
         assert_eq!(got.len(), 2);
-        assert!(parse_groups_json(b"null").unwrap().is_empty());
-        assert!(parse_groups_yaml("").unwrap().is_empty());
-        let numbers = parse_groups_yaml("- targets: [a]\n  labels: {port: 9090, on: true}\n").unwrap();
+        assert!(parse_target_groups_json(b"null").unwrap().is_empty());
+        assert!(parse_target_groups_yaml("").unwrap().is_empty());
+        let numbers = parse_target_groups_yaml("- targets: [a]\n  labels: {port: 9090, on: true}\n").unwrap();
         assert_eq!((&numbers[0].labels["port"], &numbers[0].labels["on"]), ("9090", "true"));
     }
 
     #[test]
     fn nulls_key_case_comments_and_large_files_are_handled() {
         let yaml = "- targets: ['a:1']\n  labels:\n    dc: north\n    rack:\n    row: ~\n    text: 'null'\n";
-        let got = parse_groups_yaml(yaml).unwrap().remove(0).labels;
+        let got = parse_target_groups_yaml(yaml).unwrap().remove(0).labels;
         assert_eq!((&got["rack"], &got["row"], &got["text"]), ("", "", "null"));
 
         let json = br#"[{"Targets": ["a:1"], "LABELS": {"dc": "north", "rack": null}}]"#;
-        let got = parse_groups_json(json).unwrap().remove(0);
+        let got = parse_target_groups_json(json).unwrap().remove(0);
         assert_eq!((got.targets.join(","), &got.labels["rack"]), ("a:1".into(), ""));
-        assert_eq!(parse_groups_yaml("- targets: ['a:1']#b\n").unwrap()[0].targets, ["a:1"]);
-        assert!(parse_groups_yaml("- Targets: []").is_err(), "as upstream");
+        assert_eq!(parse_target_groups_yaml("- targets: ['a:1']#b\n").unwrap()[0].targets, ["a:1"]);
+        assert!(parse_target_groups_yaml("- Targets: []").is_err(), "as upstream");
         let latin = b"[{\"targets\": [\"a:1\"], \"labels\": {\"city\": \"M\xfcnchen\"}}]";
-        assert!(parse_groups_json(latin).unwrap_err().to_string().contains("save the file as UTF-8"));
+        assert!(parse_target_groups_json(latin).unwrap_err().to_string().contains("save the file as UTF-8"));
 
         let mut many = String::from("- {targets: [a0], labels: &l {team: shop}}\n");
         for i in 1..25_000 {
             many.push_str(&format!("- {{targets: ['a{i}'], labels: *l}}\n"));
         }
-        let groups = parse_groups_yaml(&many).unwrap();
+        let groups = parse_target_groups_yaml(&many).unwrap();
         assert_eq!((groups.len(), &groups[24_999].labels["team"]), (25_000, "shop"));
         let plain = (0..25_000).map(|i| format!("- targets:\n  - a{i}:1\n  labels:\n    n: {i}\n    m: x\n"));
-        assert_eq!(parse_groups_yaml(&plain.collect::<String>()).unwrap().len(), 25_000);
+        assert_eq!(parse_target_groups_yaml(&plain.collect::<String>()).unwrap().len(), 25_000);
     }
 
     #[test]
-    fn invalid_group_lists_are_rejected() {
-        assert!(parse_groups_json(b"[{\"target\": []}]").unwrap_err().to_string().contains("unknown field"));
+    fn invalid_target_group_lists_are_rejected() {
         assert!(
-            parse_groups_yaml("- target: []").unwrap_err().to_string().contains("field target not found")
+            parse_target_groups_json(b"[{\"target\": []}]")
+                .unwrap_err()
+                .to_string()
+                .contains("unknown field")
         );
-        assert!(matches!(parse_groups_json(b"[null]"), Err(GroupsError::Null)));
-        assert!(matches!(parse_groups_yaml("-\n"), Err(GroupsError::Null)));
-        assert!(matches!(parse_groups_json(br#"[{"labels": {"": "x"}}]"#), Err(GroupsError::LabelName(_))));
-        assert!(parse_groups_json(b"[").is_err());
+        assert!(
+            parse_target_groups_yaml("- target: []")
+                .unwrap_err()
+                .to_string()
+                .contains("field target not found")
+        );
+        assert!(matches!(parse_target_groups_json(b"[null]"), Err(GroupsError::Null)));
+        assert!(matches!(parse_target_groups_yaml("-\n"), Err(GroupsError::Null)));
+        assert!(matches!(
+            parse_target_groups_json(br#"[{"labels": {"": "x"}}]"#),
+            Err(GroupsError::LabelName(_))
+        ));
+        assert!(parse_target_groups_json(b"[").is_err());
     }
 }

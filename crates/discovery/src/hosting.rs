@@ -44,7 +44,7 @@ async fn fetch_all_pages(
 
 /// Sets a label to the values of a JSON array, with commas between and around them, unless the
 /// array is empty.
-pub(crate) fn set_list_label(labels: &mut MetaLabels, name: &str, list: &Value) {
+pub(crate) fn set_comma_separated_label(labels: &mut MetaLabels, name: &str, list: &Value) {
     let values = json_strings(list);
     if !values.is_empty() {
         labels.set(name, join_with_enclosing_separators(&values, ","));

@@ -10,7 +10,7 @@ use http_client::{ClientError, FetchRequest, HttpClient, Secret, Url};
 use prometheus_client::metrics::counter::Counter;
 
 use crate::config::TargetGroup;
-use crate::groups::{MAX_BYTES, parse_groups_json, with_origin_label};
+use crate::groups::{MAX_BYTES, parse_target_groups_json, with_origin_label};
 use crate::{Sender, SourceHealth};
 
 /// A source that polls an HTTP server for target groups.
@@ -35,7 +35,7 @@ impl HttpSource {
 
     /// Checks that the HTTP client settings, and the files that they name, are currently usable.
     pub(crate) fn check_client_config(&self) -> Result<(), ClientError> {
-        self.client.check_config()
+        self.client.check_config_is_usable()
     }
 
     /// Polls the server and sends the groups whenever they differ from the previous response. Runs
@@ -47,17 +47,17 @@ impl HttpSource {
 
         loop {
             ticks.tick().await;
-            let result = self.fetch_groups().await;
+            let result = self.fetch_target_groups().await;
             match &result {
-                Ok(_) => self.health.record_success(),
-                Err(_) => self.health.record_failure(),
+                Ok(_) => self.health.record_discovery_success(),
+                Err(_) => self.health.record_discovery_failure(),
             }
 
             match result {
                 Ok(groups) if last.as_ref() == Some(&groups) => {}
                 Ok(groups) => {
                     last = Some(groups.clone());
-                    sender.send_groups(groups).await;
+                    sender.send_target_groups(groups).await;
                 }
                 Err(error) => {
                     self.failures.inc();
@@ -71,7 +71,7 @@ impl HttpSource {
         }
     }
 
-    async fn fetch_groups(&self) -> Result<Vec<TargetGroup>, String> {
+    async fn fetch_target_groups(&self) -> Result<Vec<TargetGroup>, String> {
         let url = Url::parse(self.url.expose())?;
         let seconds = model::number::format_float(self.refresh_interval.as_secs_f64());
         let seconds = HeaderValue::from_str(&seconds).map_err(|e| e.to_string())?;
@@ -97,7 +97,7 @@ impl HttpSource {
             return Err(format!("unsupported content type {truncated:?}"));
         }
 
-        let groups = parse_groups_json(&response.body).map_err(|e| e.to_string())?;
+        let groups = parse_target_groups_json(&response.body).map_err(|e| e.to_string())?;
         Ok(with_origin_label(groups, "__meta_url", &url.redacted()))
     }
 }

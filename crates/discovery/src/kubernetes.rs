@@ -144,10 +144,10 @@ type NamespacedWatch<'a> = (&'a Option<String>, &'a dyn AnyWatch);
 impl<T: Object> Cache<T> {
     fn snapshot_objects(&self, skipped: &BTreeSet<Option<String>>) -> View<T> {
         let used = self.0.iter().filter(|(namespace, _)| !skipped.contains(namespace));
-        View(used.map(|(_, watch)| watch.snapshot_objects()).collect())
+        View(used.map(|(_, watch)| watch.cached_kubernetes_objects()).collect())
     }
 
-    fn append_watches_to<'a>(&'a self, watches: &mut Vec<NamespacedWatch<'a>>) {
+    fn append_kubernetes_watches_to<'a>(&'a self, watches: &mut Vec<NamespacedWatch<'a>>) {
         watches.extend(self.0.iter().map(|(namespace, watch)| (namespace, &**watch as &dyn AnyWatch)));
     }
 }
@@ -173,27 +173,33 @@ impl KubernetesSource {
     }
 
     /// Sends the targets once the objects are listed, and then after changes. Never returns.
-    pub(crate) async fn run(self, sender: &Sender) {
+    pub(crate) async fn watch_and_send_targets(self, sender: &Sender) {
         let cluster = self.connect_with_retries().await;
-        let caches = Arc::new(Caches::start_watches(&cluster, &self.config));
-        self.health.set_dependencies(caches.health_of_watches(&BTreeSet::new()));
+        let caches = Arc::new(Caches::start_kubernetes_watches(&cluster, &self.config));
+        self.health.set_health_dependencies(caches.health_of_kubernetes_watches(&BTreeSet::new()));
 
-        let mut states: Vec<_> = caches.all_watches().iter().map(|(_, watch)| watch.subscribe()).collect();
+        let mut states: Vec<_> = caches
+            .all_kubernetes_watches()
+            .iter()
+            .map(|(_, watch)| watch.subscribe_to_cache_changes())
+            .collect();
         for state in &mut states {
             // The wait cannot fail, because the channel's sender lives as long as the cache.
-            let _ = state.wait_for(ListState::is_listed_or_failing).await;
+            let _ = state.wait_for(ListState::is_initial_list_done_or_failing).await;
         }
 
         let mut last_hash = None;
         loop {
             states.iter_mut().for_each(watch::Receiver::mark_unchanged);
-            if let Some(skipped) = caches.unlisted_namespaces() {
+            if let Some(skipped) = caches.namespaces_awaiting_initial_list() {
                 // Namespaces that cannot be listed do not count against the source's health,
                 // because other nodes could not list them either.
-                self.health.set_dependencies(caches.health_of_watches(&skipped));
+                self.health.set_health_dependencies(caches.health_of_kubernetes_watches(&skipped));
                 let started_at = Instant::now();
                 let current = Arc::clone(&caches);
-                let Ok(groups) = tokio::task::spawn_blocking(move || current.build_targets(&skipped)).await
+                let Ok(groups) =
+                    tokio::task::spawn_blocking(move || current.build_kubernetes_target_groups(&skipped))
+                        .await
                 else {
                     tracing::error!("failed to build Kubernetes targets");
                     return;
@@ -201,10 +207,10 @@ impl KubernetesSource {
 
                 let delay =
                     (started_at.elapsed() * DEBOUNCE_FACTOR).clamp(DEBOUNCE_RANGE.0, DEBOUNCE_RANGE.1);
-                let hash = hash_groups(&groups);
+                let hash = hash_target_groups(&groups);
                 if last_hash != Some(hash) {
                     last_hash = Some(hash);
-                    sender.send_groups(groups).await;
+                    sender.send_target_groups(groups).await;
                 }
                 // Sleep so that further object changes are batched into the next target list.
                 tokio::time::sleep(delay).await;
@@ -220,7 +226,9 @@ impl KubernetesSource {
     async fn connect_with_retries(&self) -> Arc<Cluster> {
         let Context { client, clusters, metrics } = &self.context;
         loop {
-            let outcome = clusters.get_or_create(&self.config.access, &client.connection, metrics).await;
+            let outcome = clusters
+                .get_or_create_cluster_connection(&self.config.access, &client.connection, metrics)
+                .await;
             let error = match outcome {
                 Ok(cluster) if self.config.own_namespace && cluster.own_namespace().is_none() => {
                     ApiError::from_message("own_namespace is known only inside a cluster")
@@ -236,7 +244,7 @@ impl KubernetesSource {
 }
 
 /// Hashes a target list, so that changes can be detected without keeping the previous list.
-fn hash_groups(groups: &[TargetGroup]) -> u64 {
+fn hash_target_groups(groups: &[TargetGroup]) -> u64 {
     use std::hash::{DefaultHasher, Hash as _, Hasher as _};
     let mut hasher = DefaultHasher::new();
     for TargetGroup { targets, labels, source } in groups {
@@ -254,7 +262,7 @@ struct CacheOpener<'a> {
 impl CacheOpener<'_> {
     /// Watches the resource `plural` in each of `namespaces`, or returns an empty cache unless
     /// `is_needed`. `name` is the role name used in selectors and metrics.
-    fn open_cache<T: Object + DeserializeOwned>(
+    fn open_kubernetes_object_cache<T: Object + DeserializeOwned>(
         &self,
         is_needed: bool,
         namespaces: &[Option<String>],
@@ -269,14 +277,14 @@ impl CacheOpener<'_> {
                 label_selector: selector.map(|selector| selector.label.clone()).unwrap_or_default(),
                 field_selector: selector.map(|selector| selector.field.clone()).unwrap_or_default(),
             };
-            (namespace.clone(), self.cluster.watch_resource(resource, name))
+            (namespace.clone(), self.cluster.watch_kubernetes_resource(resource, name))
         };
         Cache(namespaces.iter().filter(|_| is_needed).map(watch_namespace).collect())
     }
 }
 
 impl Caches {
-    fn start_watches(cluster: &Cluster, config: &Kubernetes) -> Self {
+    fn start_kubernetes_watches(cluster: &Cluster, config: &Kubernetes) -> Self {
         let own_namespace = cluster.own_namespace().filter(|_| config.own_namespace);
         let scopes =
             client::namespaces_to_watch(config.namespaces.iter().map(String::as_str).chain(own_namespace));
@@ -294,39 +302,51 @@ impl Caches {
         Self {
             role,
             attach,
-            pods: opener.open_cache(needs_pods, &scopes, ("v1", "pods", "pod")),
-            services: opener.open_cache(
+            pods: opener.open_kubernetes_object_cache(needs_pods, &scopes, ("v1", "pods", "pod")),
+            services: opener.open_kubernetes_object_cache(
                 is_endpoint_role || role == Role::Service,
                 &scopes,
                 ("v1", "services", "service"),
             ),
-            ingresses: opener.open_cache(
+            ingresses: opener.open_kubernetes_object_cache(
                 role == Role::Ingress,
                 &scopes,
                 ("networking.k8s.io/v1", "ingresses", "ingress"),
             ),
-            endpoints: opener.open_cache(role == Role::Endpoints, &scopes, ("v1", "endpoints", "endpoints")),
-            slices: opener.open_cache(
+            endpoints: opener.open_kubernetes_object_cache(
+                role == Role::Endpoints,
+                &scopes,
+                ("v1", "endpoints", "endpoints"),
+            ),
+            slices: opener.open_kubernetes_object_cache(
                 is_slice,
                 &scopes,
                 ("discovery.k8s.io/v1", "endpointslices", "endpointslice"),
             ),
-            nodes: opener.open_cache(needs_nodes, &cluster_wide, ("v1", "nodes", "node")),
-            namespaces: opener.open_cache(needs_namespaces, &cluster_wide, ("v1", "namespaces", "namespace")),
-            replica_sets: opener.open_cache(
+            nodes: opener.open_kubernetes_object_cache(needs_nodes, &cluster_wide, ("v1", "nodes", "node")),
+            namespaces: opener.open_kubernetes_object_cache(
+                needs_namespaces,
+                &cluster_wide,
+                ("v1", "namespaces", "namespace"),
+            ),
+            replica_sets: opener.open_kubernetes_object_cache(
                 needs_pods && attach.deployment,
                 &scopes,
                 ("apps/v1", "replicasets", "replicaset"),
             ),
-            jobs: opener.open_cache(needs_pods && attach.cronjob, &scopes, ("batch/v1", "jobs", "job")),
+            jobs: opener.open_kubernetes_object_cache(
+                needs_pods && attach.cronjob,
+                &scopes,
+                ("batch/v1", "jobs", "job"),
+            ),
         }
     }
 
     /// Returns the namespaces in which some kind of object has not been listed yet, and which
     /// therefore yield no targets. Returns `None` if no usable namespace remains.
-    fn unlisted_namespaces(&self) -> Option<BTreeSet<Option<String>>> {
-        let watches = self.all_watches();
-        let unlisted = watches.iter().filter(|(_, watch)| !watch.is_listed());
+    fn namespaces_awaiting_initial_list(&self) -> Option<BTreeSet<Option<String>>> {
+        let watches = self.all_kubernetes_watches();
+        let unlisted = watches.iter().filter(|(_, watch)| !watch.has_initial_list_succeeded());
         let unlisted: BTreeSet<_> = unlisted.map(|(namespace, _)| (*namespace).clone()).collect();
         let is_usable =
             |(namespace, _): &NamespacedWatch<'_>| namespace.is_some() && !unlisted.contains(*namespace);
@@ -334,26 +354,27 @@ impl Caches {
         has_targets.then_some(unlisted)
     }
 
-    fn health_of_watches(&self, skipped: &BTreeSet<Option<String>>) -> Vec<SourceHealth> {
-        let used = self.all_watches().into_iter().filter(|(namespace, _)| !skipped.contains(*namespace));
-        used.map(|(_, watch)| watch.health()).collect()
+    fn health_of_kubernetes_watches(&self, skipped: &BTreeSet<Option<String>>) -> Vec<SourceHealth> {
+        let used =
+            self.all_kubernetes_watches().into_iter().filter(|(namespace, _)| !skipped.contains(*namespace));
+        used.map(|(_, watch)| watch.api_server_health()).collect()
     }
 
-    fn all_watches(&self) -> Vec<NamespacedWatch<'_>> {
+    fn all_kubernetes_watches(&self) -> Vec<NamespacedWatch<'_>> {
         let mut watches = Vec::new();
-        self.pods.append_watches_to(&mut watches);
-        self.services.append_watches_to(&mut watches);
-        self.ingresses.append_watches_to(&mut watches);
-        self.endpoints.append_watches_to(&mut watches);
-        self.slices.append_watches_to(&mut watches);
-        self.nodes.append_watches_to(&mut watches);
-        self.namespaces.append_watches_to(&mut watches);
-        self.replica_sets.append_watches_to(&mut watches);
-        self.jobs.append_watches_to(&mut watches);
+        self.pods.append_kubernetes_watches_to(&mut watches);
+        self.services.append_kubernetes_watches_to(&mut watches);
+        self.ingresses.append_kubernetes_watches_to(&mut watches);
+        self.endpoints.append_kubernetes_watches_to(&mut watches);
+        self.slices.append_kubernetes_watches_to(&mut watches);
+        self.nodes.append_kubernetes_watches_to(&mut watches);
+        self.namespaces.append_kubernetes_watches_to(&mut watches);
+        self.replica_sets.append_kubernetes_watches_to(&mut watches);
+        self.jobs.append_kubernetes_watches_to(&mut watches);
         watches
     }
 
-    fn build_targets(&self, skipped: &BTreeSet<Option<String>>) -> Vec<TargetGroup> {
+    fn build_kubernetes_target_groups(&self, skipped: &BTreeSet<Option<String>>) -> Vec<TargetGroup> {
         let views = Views {
             pods: self.pods.snapshot_objects(skipped),
             services: self.services.snapshot_objects(skipped),

@@ -1,7 +1,7 @@
 //! Service discovery: targets from the configuration, files, HTTP servers and clusters.
 //!
-//! Each source of a job is one task that sends its whole list of groups on every change. If a
-//! source fails, its last groups are kept.
+//! Each discovery configuration of a job runs as one task that sends its whole list of target
+//! groups on every change. If discovery fails, its last target groups are kept.
 
 mod address;
 pub mod aws;
@@ -33,7 +33,7 @@ mod subscription;
 pub use address::{check_target_address, is_loopback_address, is_loopback_host};
 pub use config::{Discovery, TargetGroup};
 pub use context::Context;
-pub use groups::{GroupsError, parse_groups_json, parse_groups_yaml, read_groups};
+pub use groups::{GroupsError, parse_target_groups_json, parse_target_groups_yaml, read_target_groups_file};
 pub use labels::GroupLabels;
 pub use refresh::{Filter, Kind, Refreshed};
 use source::Sender;

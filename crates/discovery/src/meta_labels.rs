@@ -34,7 +34,7 @@ pub(crate) struct MetaLabels {
     prefix: &'static str,
     /// The interner for label names, used by mechanisms with many targets.
     interner: Option<Arc<LabelNameInterner>>,
-    /// The labels shared by all clones of this builder; see [`MetaLabels::share_with_clones`].
+    /// The labels shared by all clones of this builder; see [`MetaLabels::share_labels_with_clones`].
     common: Arc<[(Arc<str>, Arc<str>)]>,
     labels: BTreeMap<Arc<str>, Arc<str>>,
 }
@@ -52,28 +52,28 @@ impl MetaLabels {
 
     /// Moves the current labels into storage that all clones share. These labels can be overridden
     /// afterwards, but not removed.
-    pub(crate) fn share_with_clones(&mut self) {
+    pub(crate) fn share_labels_with_clones(&mut self) {
         debug_assert!(self.common.is_empty(), "labels can be shared only once");
         self.common = std::mem::take(&mut self.labels).into_iter().collect();
     }
 
     /// Sets the label `<prefix><name>`.
     pub(crate) fn set(&mut self, name: &str, value: impl AsRef<str>) -> &mut Self {
-        self.set_unprefixed(&format!("{}{name}", self.prefix), value)
+        self.set_unprefixed_label(&format!("{}{name}", self.prefix), value)
     }
 
     /// Sets the label `<prefix><name_prefix><key>`, sanitizing the user-defined `key`.
-    pub(crate) fn set_sanitized(
+    pub(crate) fn set_label_with_sanitized_name(
         &mut self,
         name_prefix: &str,
         key: &str,
         value: impl AsRef<str>,
     ) -> &mut Self {
-        self.set_unprefixed(&format!("{}{name_prefix}{}", self.prefix, sanitize_label_name(key)), value)
+        self.set_unprefixed_label(&format!("{}{name_prefix}{}", self.prefix, sanitize_label_name(key)), value)
     }
 
     /// Sets the label `name` without adding the prefix. An empty value removes the label.
-    pub(crate) fn set_unprefixed(&mut self, name: &str, value: impl AsRef<str>) -> &mut Self {
+    pub(crate) fn set_unprefixed_label(&mut self, name: &str, value: impl AsRef<str>) -> &mut Self {
         let value = value.as_ref();
         if value.is_empty() {
             self.labels.remove(name);
@@ -86,7 +86,11 @@ impl MetaLabels {
 
     /// Sets labels from `object`. `table` pairs each label name with the JSON pointer (RFC 6901) of
     /// its value.
-    pub(crate) fn set_from_json(&mut self, object: &Value, table: &[(&str, &str)]) -> &mut Self {
+    pub(crate) fn set_labels_from_json_pointers(
+        &mut self,
+        object: &Value,
+        table: &[(&str, &str)],
+    ) -> &mut Self {
         for (name, path) in table {
             self.set(name, object.pointer(path).map(json_scalar_to_string).unwrap_or_default());
         }
@@ -94,9 +98,9 @@ impl MetaLabels {
     }
 
     /// Sets a label for each entry of a JSON object with user-defined keys.
-    pub(crate) fn set_from_map(&mut self, name_prefix: &str, object: &Value) -> &mut Self {
+    pub(crate) fn set_labels_from_json_map(&mut self, name_prefix: &str, object: &Value) -> &mut Self {
         for (key, value) in object.as_object().into_iter().flatten() {
-            self.set_sanitized(name_prefix, key, json_scalar_to_string(value));
+            self.set_label_with_sanitized_name(name_prefix, key, json_scalar_to_string(value));
         }
         self
     }
@@ -108,9 +112,13 @@ impl MetaLabels {
         self
     }
 
-    /// Builds a group with the single target `address` and these labels. `source` names its origin
-    /// in messages.
-    pub(crate) fn into_target(self, address: impl Into<String>, source: impl Into<String>) -> TargetGroup {
+    /// Builds a target group with the single target `address` and these labels. `source` names the
+    /// group's origin in messages.
+    pub(crate) fn into_target_group(
+        self,
+        address: impl Into<String>,
+        source: impl Into<String>,
+    ) -> TargetGroup {
         let labels = GroupLabels::with_common_labels(&self.common, self.labels);
         TargetGroup { targets: vec![address.into()], labels, source: source.into() }
     }

@@ -46,7 +46,7 @@ impl Nomad {
 
     fn build_target(&self, instance: &Value) -> TargetGroup {
         let mut labels = MetaLabels::new("__meta_nomad_");
-        labels.set_from_json(
+        labels.set_labels_from_json_pointers(
             instance,
             &[
                 ("address", "/Address"),
@@ -64,7 +64,7 @@ impl Nomad {
         if !tags.is_empty() {
             labels.set("tags", join_with_enclosing_separators(&tags, &self.tag_separator));
         }
-        labels.into_target(
+        labels.into_target_group(
             join_host_port(
                 &json_scalar_to_string(&instance["Address"]),
                 json_scalar_to_string(&instance["Port"]),
@@ -77,7 +77,7 @@ impl Nomad {
 #[cfg(test)]
 mod tests {
     use super::super::refresh::Kind;
-    use super::super::refresh::tests::{discover_as_text, start_mock_service};
+    use super::super::refresh::tests::{discover_and_format_targets, start_mock_service};
     use super::*;
 
     #[tokio::test]
@@ -107,10 +107,10 @@ mod tests {
         };
 
         assert_eq!(
-            discover_as_text(nomad("")).await,
+            discover_and_format_targets(nomad("")).await,
             "10.0.0.1:8080 nomad_address=10.0.0.1 nomad_dc=dc1 nomad_namespace=default nomad_node_id=n nomad_service=web \
              nomad_service_address=10.0.0.1 nomad_service_id=_nomad-1 nomad_service_port=8080 nomad_tags=,a,b,\n"
         );
-        assert!(discover_as_text(nomad("/other")).await.contains("404"));
+        assert!(discover_and_format_targets(nomad("/other")).await.contains("404"));
     }
 }

@@ -81,7 +81,7 @@ impl OpenStack {
 
     fn build_hypervisor_target(&self, hypervisor: &Value) -> TargetGroup {
         let mut labels = MetaLabels::new(PREFIX);
-        labels.set_from_json(
+        labels.set_labels_from_json_pointers(
             hypervisor,
             &[
                 ("hypervisor_id", "/id"),
@@ -92,7 +92,7 @@ impl OpenStack {
                 ("hypervisor_type", "/hypervisor_type"),
             ],
         );
-        labels.into_target(
+        labels.into_target_group(
             join_host_port(&json_scalar_to_string(&hypervisor["host_ip"]), self.port),
             self.target_group_source(),
         )
@@ -142,7 +142,10 @@ impl OpenStack {
                         .set("private_ip", &*address)
                         .set("public_ip", public.map_or("", String::as_str));
                     targets.push(
-                        labels.into_target(join_host_port(&address, self.port), self.target_group_source()),
+                        labels.into_target_group(
+                            join_host_port(&address, self.port),
+                            self.target_group_source(),
+                        ),
                     );
                 }
             }
@@ -174,7 +177,7 @@ impl OpenStack {
             })?;
 
             let mut labels = MetaLabels::new(PREFIX);
-            labels.set_from_json(
+            labels.set_labels_from_json_pointers(
                 balancer,
                 &[
                     ("loadbalancer_id", "/id"),
@@ -193,13 +196,16 @@ impl OpenStack {
             if let Some(ip) =
                 floating.iter().find(|ip| !port.is_empty() && json_scalar_to_string(&ip["port_id"]) == port)
             {
-                labels.set_from_json(ip, &[("loadbalancer_floating_ip", "/floating_ip_address")]);
+                labels.set_labels_from_json_pointers(
+                    ip,
+                    &[("loadbalancer_floating_ip", "/floating_ip_address")],
+                );
             }
             let address = join_host_port(
                 &json_scalar_to_string(&balancer["vip_address"]),
                 json_scalar_to_string(&listener["protocol_port"]),
             );
-            Some(labels.into_target(address, self.target_group_source()))
+            Some(labels.into_target_group(address, self.target_group_source()))
         };
         Ok(balancers.iter().filter_map(target).collect())
     }
@@ -216,7 +222,7 @@ fn instance_labels(server: &Value) -> Option<MetaLabels> {
 
     let mut labels = MetaLabels::new(PREFIX);
     labels
-        .set_from_json(
+        .set_labels_from_json_pointers(
             server,
             &[
                 ("instance_id", "/id"),
@@ -228,7 +234,7 @@ fn instance_labels(server: &Value) -> Option<MetaLabels> {
             ],
         )
         .set("instance_flavor", flavor)
-        .set_from_map("tag_", &server["metadata"]);
+        .set_labels_from_json_map("tag_", &server["metadata"]);
     Some(labels)
 }
 

@@ -122,24 +122,24 @@ impl Kind {
     async fn fetch_targets_by_query(&self, api: &Api) -> Result<TargetsByQuery, ApiError> {
         let fetch: BoxFuture<'_, _> = match self {
             Self::Consul(kind) => return kind.fetch_targets_by_service(api).await,
-            Self::Dns(kind) => return kind.fetch_targets_by_name().await,
+            Self::Dns(kind) => return kind.fetch_targets_by_dns_name().await,
             Self::Azure(kind) => kind.fetch_targets(api).boxed(),
-            Self::DigitalOcean(kind) => kind.fetch_targets(api).boxed(),
-            Self::Docker(kind) => kind.fetch_targets(api).boxed(),
+            Self::DigitalOcean(kind) => kind.fetch_digitalocean_targets(api).boxed(),
+            Self::Docker(kind) => kind.fetch_container_targets(api).boxed(),
             Self::DockerSwarm(kind) => kind.fetch_targets(api).boxed(),
             Self::Ec2(kind) => kind.fetch_targets(api).boxed(),
-            Self::Eureka(kind) => kind.fetch_targets(api).boxed(),
+            Self::Eureka(kind) => kind.fetch_eureka_targets(api).boxed(),
             Self::Gce(kind) => kind.fetch_targets(api).boxed(),
             Self::Hetzner(kind) => kind.fetch_targets(api).boxed(),
-            Self::Ionos(kind) => kind.fetch_targets(api).boxed(),
+            Self::Ionos(kind) => kind.fetch_ionos_targets(api).boxed(),
             Self::Kuma(kind) => kind.fetch_targets(api).boxed(),
             Self::Lightsail(kind) => kind.fetch_targets(api).boxed(),
-            Self::Linode(kind) => kind.fetch_targets(api).boxed(),
+            Self::Linode(kind) => kind.fetch_linode_targets(api).boxed(),
             Self::Marathon(kind) => kind.fetch_targets(api).boxed(),
             Self::Nomad(kind) => kind.fetch_targets(api).boxed(),
             Self::OpenStack(kind) => kind.fetch_targets(api).boxed(),
             Self::OvhCloud(kind) => kind.fetch_targets(api).boxed(),
-            Self::PuppetDb(kind) => kind.fetch_targets(api).boxed(),
+            Self::PuppetDb(kind) => kind.fetch_puppetdb_targets(api).boxed(),
             Self::Scaleway(kind) => kind.fetch_targets(api).boxed(),
             Self::Triton(kind) => kind.fetch_targets(api).boxed(),
             Self::Uyuni(kind) => kind.fetch_targets(api).boxed(),
@@ -166,8 +166,8 @@ impl RefreshedSource {
         let follow_redirects = config.http.follow_redirects && !config.kind.adds_own_credentials();
         let mut http = HttpConfig { follow_redirects, ..config.http.clone() };
         if matches!(config.kind, Kind::Azure(_) | Kind::Ec2(_) | Kind::Lightsail(_)) {
-            // These mechanisms set `Authorization` themselves, so the HTTP client's credentials are
-            // dropped. The configuration lists them as inactive.
+            // These discovery mechanisms set `Authorization` themselves, so the HTTP client's
+            // credentials are dropped. The configuration lists those credentials as inactive.
             http.auth = http_client::Auth::None;
         }
 
@@ -181,7 +181,7 @@ impl RefreshedSource {
 
     /// Polls the mechanism and sends the targets whenever they differ from the previous result.
     /// Runs until it is cancelled.
-    pub(crate) async fn run(self, sender: &Sender) {
+    pub(crate) async fn poll_and_send_targets(self, sender: &Sender) {
         let mut ticks = tokio::time::interval(self.config.refresh);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut previous: Option<BTreeMap<String, Vec<TargetGroup>>> = None;
@@ -191,12 +191,12 @@ impl RefreshedSource {
             let results = match self.config.kind.fetch_targets_by_query(&self.api).await {
                 Ok(results) => results,
                 Err(error) => {
-                    self.health.record_failure();
-                    self.handle_refresh_failure(&error).await;
+                    self.health.record_discovery_failure();
+                    self.report_failure_and_clear_credentials(&error).await;
                     continue;
                 }
             };
-            self.health.record_success();
+            self.health.record_discovery_success();
 
             let mut current = BTreeMap::new();
             for (name, outcome) in results {
@@ -205,7 +205,7 @@ impl RefreshedSource {
                         current.insert(name, groups);
                     }
                     Err(error) => {
-                        self.handle_refresh_failure(&error).await;
+                        self.report_failure_and_clear_credentials(&error).await;
                         let last = previous.as_ref().and_then(|previous| previous.get(&name));
                         current.extend(last.map(|groups| (name, groups.clone())));
                     }
@@ -213,13 +213,13 @@ impl RefreshedSource {
             }
 
             if previous.as_ref() != Some(&current) {
-                sender.send_groups(current.values().flatten().cloned().collect()).await;
+                sender.send_target_groups(current.values().flatten().cloned().collect()).await;
                 previous = Some(current);
             }
         }
     }
 
-    async fn handle_refresh_failure(&self, error: &ApiError) {
+    async fn report_failure_and_clear_credentials(&self, error: &ApiError) {
         self.api.clear_credentials().await;
         let mechanism = self.config.kind.name();
         self.context.metrics.refresh_failures.get_or_create(&MechanismLabel { mechanism }).inc();
@@ -259,7 +259,7 @@ pub(crate) mod tests {
 
     /// Runs one refresh of `kind`. Returns one line per target with its labels, or the error
     /// message.
-    pub(crate) async fn discover_as_text(kind: Kind) -> String {
+    pub(crate) async fn discover_and_format_targets(kind: Kind) -> String {
         let api = Api::new(&HttpConfig::default(), &test_connection_context(), Duration::from_secs(20));
         match kind.fetch_targets_by_query(&api).await {
             Err(error) => error.to_string(),

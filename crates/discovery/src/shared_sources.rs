@@ -7,7 +7,8 @@ use crate::kubernetes::Access;
 use crate::refresh::Kind;
 
 impl Discovery {
-    /// Returns the servers that this source queries, as far as the configuration names them.
+    /// Returns the URLs of the servers that this service discovery queries, as far as its
+    /// configuration names them.
     pub fn server_urls(&self) -> Vec<&str> {
         match self {
             Self::Static(_) | Self::File { .. } => Vec::new(),
@@ -20,9 +21,9 @@ impl Discovery {
         }
     }
 
-    /// Whether this source returns the same targets to every node, so that one node can query it
-    /// for the whole cluster.
-    pub fn is_same_on_all_nodes(&self) -> bool {
+    /// Whether this service discovery returns the same targets to every node, so that one node can
+    /// run it for the whole cluster.
+    pub fn yields_same_targets_on_all_nodes(&self) -> bool {
         let is_shareable = match self {
             Self::Static(_) | Self::File { .. } => false,
             Self::Http { .. } | Self::Kubernetes(_) => true,

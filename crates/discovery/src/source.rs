@@ -12,9 +12,9 @@ use crate::{file, http, kubernetes, refresh};
 /// The current target groups of one discovery source of a scrape job.
 #[derive(Debug)]
 pub struct Update {
-    /// The index of the source within its job.
+    /// The index of the discovery source within its scrape job.
     pub source: usize,
-    /// The complete list of the source's target groups.
+    /// The complete list of the discovery source's target groups.
     pub groups: Vec<TargetGroup>,
 }
 
@@ -59,7 +59,7 @@ impl Source {
         if let Kind::Http(http) = &self.0 { http.check_client_config() } else { Ok(()) }
     }
 
-    /// Returns a handle to the health of this source.
+    /// Returns a handle to the health status of this discovery source.
     pub fn health(&self) -> SourceHealth {
         match &self.0 {
             Kind::Static(_) | Kind::File(_) => SourceHealth::default(),
@@ -75,11 +75,11 @@ impl Source {
         let sender = Sender { source, updates };
         let work = async {
             match self.0 {
-                Kind::Static(groups) => sender.send_groups(groups).await,
+                Kind::Static(groups) => sender.send_target_groups(groups).await,
                 Kind::File(file) => file.run(&sender).await,
                 Kind::Http(http) => http.run(&sender).await,
-                Kind::Kubernetes(cluster) => cluster.run(&sender).await,
-                Kind::Refreshed(service) => service.run(&sender).await,
+                Kind::Kubernetes(cluster) => cluster.watch_and_send_targets(&sender).await,
+                Kind::Refreshed(service) => service.poll_and_send_targets(&sender).await,
             }
         };
 
@@ -97,7 +97,7 @@ pub(crate) struct Sender {
 }
 
 impl Sender {
-    pub(crate) async fn send_groups(&self, groups: Vec<TargetGroup>) {
+    pub(crate) async fn send_target_groups(&self, groups: Vec<TargetGroup>) {
         // A send error is ignored: the channel closes only when the scrape job has been stopped.
         let _ = self.updates.send(Update { source: self.source, groups }).await;
     }

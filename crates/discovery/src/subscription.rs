@@ -6,12 +6,12 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Discovery, TargetGroup};
 use crate::{Context, Source};
 
-/// The capacity of the channel that carries updates from the sources.
+/// The capacity of the channel that carries target updates from the service discovery sources.
 const UPDATE_CHANNEL_CAPACITY: usize = 16;
 
 impl Context {
-    /// Runs the sources in `discovery` until `stop` is cancelled, and publishes their combined
-    /// groups after every change. Must be called inside a Tokio runtime.
+    /// Runs the service discovery sources in `discovery` until `stop` is cancelled, and publishes
+    /// their combined target groups after every change. Must be called inside a Tokio runtime.
     pub fn subscribe_to_targets(
         &self,
         discovery: &[Discovery],
@@ -25,7 +25,8 @@ impl Context {
 
         let (publisher, subscriber) = watch::channel(Vec::new());
         let mut groups_by_source = vec![Vec::new(); discovery.len()];
-        // Drop the original sender, so that the update channel closes when the last source ends.
+        // Drop the original sender, so that the update channel closes when the last service
+        // discovery source ends.
         drop(updates);
         tokio::spawn(async move {
             while let Some(update) = received.recv().await {

@@ -35,7 +35,7 @@ pub(super) struct NodeSettings {
 }
 
 impl NodeSettings {
-    fn has_role_with_configured_work(&self, role: &str) -> bool {
+    fn is_role_enabled_and_configured(&self, role: &str) -> bool {
         self.roles.contains(role) && self.work.contains(role)
     }
 }
@@ -111,9 +111,9 @@ pub(super) fn compare_settings(me: &Member, members: &[Member], is_complete: boo
         let names = |wanted: &dyn Fn(&Member) -> bool| {
             members.iter().filter(|m| wanted(m)).map(|m| &*m.name).collect::<Vec<_>>()
         };
-        let capable = names(&|m| m.settings.has_role_with_configured_work(role));
+        let capable = names(&|m| m.settings.is_role_enabled_and_configured(role));
         let configured = names(&|m| m.is_up && m.settings.work.contains(role));
-        let detail = if up().any(|member| member.settings.has_role_with_configured_work(role)) {
+        let detail = if up().any(|member| member.settings.is_role_enabled_and_configured(role)) {
             continue;
         } else if !capable.is_empty() {
             format!("down: {}", format_node_names(capable))
@@ -133,8 +133,8 @@ pub(super) fn compare_settings(me: &Member, members: &[Member], is_complete: boo
 
     // If no node has an Alertmanager configuration, any node with the `alert` role may hold the
     // lease, so that alerts and silences are still kept.
-    let has_alerting = members.iter().any(|member| member.settings.has_role_with_configured_work("alert"));
-    verdict.may_alert = me.settings.has_role_with_configured_work("alert")
+    let has_alerting = members.iter().any(|member| member.settings.is_role_enabled_and_configured("alert"));
+    verdict.may_alert = me.settings.is_role_enabled_and_configured("alert")
         || me.settings.roles.contains("alert") && !has_alerting;
 
     let local = &me.settings;
@@ -191,7 +191,7 @@ fn format_node_names(mut names: Vec<&str>) -> String {
 mod tests {
     use super::*;
 
-    fn compare_with_all_members(me: &Member, members: &[Member]) -> ComparisonResult {
+    fn compare_settings_with_all_members(me: &Member, members: &[Member]) -> ComparisonResult {
         compare_settings(me, members, true)
     }
 
@@ -211,22 +211,25 @@ mod tests {
         (0..count).map(member).collect()
     }
 
-    fn map_result_of_each_member<T>(members: &[Member], extract: impl Fn(ComparisonResult) -> T) -> Vec<T> {
-        members.iter().map(|me| extract(compare_with_all_members(me, members))).collect()
+    fn map_each_members_settings_comparison<T>(
+        members: &[Member],
+        extract: impl Fn(ComparisonResult) -> T,
+    ) -> Vec<T> {
+        members.iter().map(|me| extract(compare_settings_with_all_members(me, members))).collect()
     }
 
     #[test]
-    fn outlier_node_reports_drift_only_while_up() {
+    fn config_drift_of_a_node_is_reported_only_while_it_is_up() {
         let mut members = test_members(4);
         assert_eq!(
-            compare_with_all_members(&members[0], &members),
+            compare_settings_with_all_members(&members[0], &members),
             ComparisonResult { may_alert: true, ..ComparisonResult::default() }
         );
 
         for (member, value) in members.iter_mut().zip(["x", "y", "y"]) {
             member.settings.values.insert("external-labels".into(), value.into());
         }
-        let verdict = compare_with_all_members(&members[3], &members);
+        let verdict = compare_settings_with_all_members(&members[3], &members);
         let drift = ("external-labels".to_owned(), "x".to_owned(), "y".to_owned());
         assert_eq!(verdict.findings.drift, BTreeMap::from([(NodeId(0), vec![drift])]));
         assert!(
@@ -237,15 +240,21 @@ mod tests {
         );
 
         members[0].is_up = false;
-        assert!(compare_with_all_members(&members[3], &members).findings.drift.is_empty());
+        assert!(compare_settings_with_all_members(&members[3], &members).findings.drift.is_empty());
     }
 
     #[test]
     fn nodes_without_tenancy_reject_tenants_even_if_the_node_with_tenancy_is_down() {
         let mut members = test_members(3);
         (members[0].settings.tenancy, members[0].is_up) = (true, false);
-        assert_eq!(map_result_of_each_member(&members, |v| v.conflict.named.is_some()), [false, true, true]);
-        assert_eq!(map_result_of_each_member(&members, |v| v.conflict.default.is_some()), [false; 3]);
+        assert_eq!(
+            map_each_members_settings_comparison(&members, |v| v.conflict.named.is_some()),
+            [false, true, true]
+        );
+        assert_eq!(
+            map_each_members_settings_comparison(&members, |v| v.conflict.default.is_some()),
+            [false; 3]
+        );
     }
 
     #[test]
@@ -256,13 +265,13 @@ mod tests {
             member.is_storage_node = member.name == "b";
         }
         assert_eq!(
-            map_result_of_each_member(&members, |v| v.conflict.default.is_some()),
+            map_each_members_settings_comparison(&members, |v| v.conflict.default.is_some()),
             [false, true, true, true, true]
         );
 
         members[2].is_storage_node = true;
         assert_eq!(
-            map_result_of_each_member(&members, |v| v.conflict.default.is_some()),
+            map_each_members_settings_comparison(&members, |v| v.conflict.default.is_some()),
             [true, false, false, false, false]
         );
     }
@@ -271,11 +280,11 @@ mod tests {
     fn only_nodes_with_the_configuration_may_hold_the_alerting_lease() {
         let mut members = test_members(3);
         members[1].settings.work.insert("alert".into());
-        assert_eq!(map_result_of_each_member(&members, |v| v.may_alert), [false, true, false]);
+        assert_eq!(map_each_members_settings_comparison(&members, |v| v.may_alert), [false, true, false]);
 
         members[1].is_up = false;
-        assert_eq!(map_result_of_each_member(&members, |v| v.may_alert), [false, true, false]);
-        assert_eq!(compare_with_all_members(&members[0], &members).unassigned, ["alert"]);
+        assert_eq!(map_each_members_settings_comparison(&members, |v| v.may_alert), [false, true, false]);
+        assert_eq!(compare_settings_with_all_members(&members[0], &members).unassigned, ["alert"]);
     }
 
     #[test]
@@ -283,11 +292,11 @@ mod tests {
         for (role, _) in WORK_ROLES {
             let mut members = test_members(2);
             members[0].settings.work.insert(role.into());
-            assert!(compare_with_all_members(&members[1], &members).unassigned.is_empty());
+            assert!(compare_settings_with_all_members(&members[1], &members).unassigned.is_empty());
 
             members[0].settings.roles.remove(role);
             assert!(compare_settings(&members[1], &members, false).unassigned.is_empty());
-            let verdict = compare_with_all_members(&members[1], &members);
+            let verdict = compare_settings_with_all_members(&members[1], &members);
             assert_eq!(
                 (verdict.unassigned, verdict.findings.notes.len(), verdict.banners.len()),
                 (vec![role], 1, 1)

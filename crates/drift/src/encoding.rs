@@ -51,13 +51,18 @@ pub(super) fn encode_aggregations(aggregations: &[Aggregation], default_tenant: 
 
 /// Returns the retention rules as earlier Isobar versions derive them from the configuration. They
 /// are only compared between nodes, never applied.
-pub(super) fn comparable_retention(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
+pub(super) fn retention_rules_for_drift_check(
+    loaded: &LoadedConfig,
+    default_tenant: &TenantId,
+) -> SelectorTable {
     let mut rows = Vec::new();
     for entry in loaded.isobar.aggregations.iter().filter(|entry| entry.keep_input_for > 0) {
         let tenant = entry.tenant.as_ref().unwrap_or(default_tenant);
         for (_, matchers) in &entry.selectors {
             let mut matchers = matchers.clone();
-            if !matchers.iter().any(|matcher| matcher.name() == METRIC_NAME && matcher.op() == MatchOp::Equal)
+            if !matchers
+                .iter()
+                .any(|matcher| matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal)
             {
                 matchers.extend(Matcher::new(METRIC_NAME, MatchOp::NotRegex, EARLIER_OUTPUT_NAMES).ok());
             }
@@ -78,7 +83,7 @@ mod tests {
     use super::*;
 
     fn load_test_config(text: &str) -> LoadedConfig {
-        config::load_str(text, "p.yml", "/".as_ref(), &|_| None).unwrap()
+        config::load_config_from_str(text, "p.yml", "/".as_ref(), &|_| None).unwrap()
     }
 
     #[test]
@@ -113,7 +118,7 @@ isobar:
 "#,
         );
         assert_eq!(
-            comparable_retention(&loaded, &TenantId::anonymous()).fingerprint(),
+            retention_rules_for_drift_check(&loaded, &TenantId::anonymous()).fingerprint(),
             1_705_219_153_907_577_568
         );
     }

@@ -115,11 +115,11 @@ pub fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -> Optio
     }
 
     let templates =
-        templates.iter().flat_map(|pattern| loaded.sources.cached_glob(pattern).unwrap_or_default());
+        templates.iter().flat_map(|pattern| loaded.sources.expand_glob_cached(pattern).unwrap_or_default());
     let texts: Vec<String> = file
         .into_iter()
         .chain(templates)
-        .map(|path| loaded.sources.cached_text(&path, config::read_text_file).unwrap_or_default())
+        .map(|path| loaded.sources.read_file_cached(&path, config::read_text_file).unwrap_or_default())
         .collect();
     Some(config_digest(&encoding::encode_alertmanager_config(
         &texts,
@@ -140,7 +140,7 @@ impl ConfigComparison {
         registry: &mut Registry,
     ) -> Arc<Self> {
         let coordinator = replication.coordinator();
-        let clock = replication.agreed_clock();
+        let clock = replication.cluster_wall_clock();
         let unassigned = Family::default();
         let help = "Whether there is configured work for this role that no running node does";
         registry.register("isobar_cluster_role_unassigned", help, unassigned.clone());
@@ -156,7 +156,7 @@ impl ConfigComparison {
         Arc::new(Self {
             replication: Arc::downgrade(replication),
             node: replication.node_id(),
-            participants: coordinator.watch_participants(LEASE_NAME),
+            participants: coordinator.watch_lease_participants(LEASE_NAME),
             coordinator,
             roles,
             delta_mode: settings.delta_mode,
@@ -191,7 +191,7 @@ impl ConfigComparison {
 
     /// Publishes this node's tenancy settings. On return, this node and the nodes that responded
     /// have applied each other's settings.
-    pub async fn publish_at_startup(self: &Arc<Self>) {
+    pub async fn publish_tenancy_settings_at_startup(self: &Arc<Self>) {
         let previous = self.published_settings(self.node);
         if let Some(previous) = previous.clone() {
             // Keep the previously published values until the configuration is loaded, so that a
@@ -204,21 +204,21 @@ impl ConfigComparison {
         }
 
         self.coordinator.register_handler(LEASE_NAME, Arc::new(SettingsResponder(Arc::downgrade(self))));
-        // Applying for the lease only registers this node as a participant; the lease itself is
-        // unused.
-        drop(self.coordinator.offer_lease(LEASE_NAME));
+        // Applying for the lease only registers this node as a participant in the settings
+        // comparison; holding the lease has no effect.
+        drop(self.coordinator.offer_to_hold_lease(LEASE_NAME));
 
-        // Once this node's record is in the local replica, so is every record that was committed
-        // before it.
+        // Once this node's settings are in the local replica of the meta group, so are all settings
+        // that other nodes committed before them.
         let published = async {
-            while !self.publish_if_changed().await.unwrap_or(false) {
+            while !self.publish_settings_if_changed().await.unwrap_or(false) {
                 sleep(COMPARE_INTERVAL / 25).await;
             }
         };
         if timeout(START_TIMEOUT, published).await.is_err() {
             tracing::warn!("this node's settings are not published yet: the meta group accepts no writes");
         }
-        self.refresh_comparison_result();
+        self.refresh_settings_comparison();
 
         let local = self.local_settings.lock().clone();
         let differs = |other: &NodeSettings| {
@@ -229,7 +229,7 @@ impl ConfigComparison {
 
         let request = serde_json::to_vec(&(self.node.0, &local)).unwrap_or_default();
         let acknowledgements = others.iter().map(|other| async {
-            let response = timeout(START_TIMEOUT, self.coordinator.request_node(other.node, LEASE_NAME, request.clone())).await;
+            let response = timeout(START_TIMEOUT, self.coordinator.send_request_to_node(other.node, LEASE_NAME, request.clone())).await;
             if !matches!(response, Ok(Ok(_))) {
                 tracing::warn!(node = %other.name, "a node with different tenancy settings did not acknowledge this node's settings");
             }
@@ -238,7 +238,12 @@ impl ConfigComparison {
     }
 
     /// Updates this node's settings from the active configuration.
-    pub fn update(&self, loaded: &LoadedConfig, summary: ConfigSummary, default_tenant: &TenantId) {
+    pub fn update_local_settings(
+        &self,
+        loaded: &LoadedConfig,
+        summary: ConfigSummary,
+        default_tenant: &TenantId,
+    ) {
         let Roles { store, scrape, rule, alert } = self.roles;
         let window = loaded.storage.out_of_order_window_ms.map(model::time::format_duration);
         let none = || "none".to_owned();
@@ -248,8 +253,8 @@ impl ConfigComparison {
 
         let ha = &loaded.isobar.ha;
         let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
-        let retention =
-            Some(encoding::comparable_retention(loaded, default_tenant)).filter(|rules| !rules.0.is_empty());
+        let retention = Some(encoding::retention_rules_for_drift_check(loaded, default_tenant))
+            .filter(|rules| !rules.0.is_empty());
         let limits = Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
 
         // Earlier versions expand SLOs to different rules and set no retention for them. They do
@@ -276,7 +281,7 @@ impl ConfigComparison {
             (
                 "tenant-limits",
                 true,
-                limits.map_or_else(none, |limits| config_digest(&limits.comparable_text())),
+                limits.map_or_else(none, |limits| config_digest(&limits.drift_comparison_text())),
             ),
             ("otlp-deltas", true, encoding::encode_delta_mode(self.delta_mode).to_owned()),
             ("rule-files", rule && !has_slos, groups.clone()),
@@ -301,16 +306,19 @@ impl ConfigComparison {
             .collect();
         drop(local);
 
-        self.refresh_comparison_result();
+        self.refresh_settings_comparison();
     }
 
     /// Keeps this node's published settings and the result of comparing them up to date, calling
     /// `update` to refresh the settings. Never returns.
-    pub async fn publish_and_compare_periodically(&self, update: impl Fn()) -> std::convert::Infallible {
+    pub async fn publish_and_compare_settings_periodically(
+        &self,
+        update: impl Fn(),
+    ) -> std::convert::Infallible {
         let publishing = async {
             let mut was_failing = false;
             loop {
-                let outcome = self.publish_if_changed().await;
+                let outcome = self.publish_settings_if_changed().await;
                 if let Err(error) = outcome.as_ref().map(drop)
                     && !was_failing
                 {
@@ -342,7 +350,7 @@ impl ConfigComparison {
 
     /// Returns `true` if the local replica of the meta group has this node's current settings.
     /// Otherwise proposes them and returns `false`.
-    async fn publish_if_changed(&self) -> Result<bool, Failure> {
+    async fn publish_settings_if_changed(&self) -> Result<bool, Failure> {
         let encoded = serde_json::to_vec(&*self.local_settings.lock())
             .map_err(|error| Failure::internal(error.to_string()))?;
         let key = settings_key(self.node);
@@ -377,7 +385,7 @@ impl ConfigComparison {
 
     /// Compares the settings of all members. If the result has changed, updates the banners,
     /// metrics, rejected requests and subscribers.
-    fn refresh_comparison_result(&self) {
+    fn refresh_settings_comparison(&self) {
         let Some(replication) = self.replication.upgrade() else { return };
         let mut last = self.last_comparison.lock();
         let Some(members) = self.members_with_settings(&replication) else { return };
@@ -391,11 +399,11 @@ impl ConfigComparison {
         let now = self.clock.now_ms();
         for resolved in last.0.banners.difference(&verdict.banners) {
             tracing::info!("resolved: {resolved}");
-            self.notifications.set_active(resolved, false, now);
+            self.notifications.set_banner_active(resolved, false, now);
         }
         for new in verdict.banners.difference(&last.0.banners) {
             tracing::warn!("{new}");
-            self.notifications.set_active(new, true, now);
+            self.notifications.set_banner_active(new, true, now);
         }
 
         if verdict.conflict != last.0.conflict {
@@ -458,7 +466,7 @@ impl Responder for SettingsResponder {
                 |_| Failure::unavailable("this node's replica of the meta group is behind", COMPARE_INTERVAL);
             timeout(START_TIMEOUT, replicated).await.map_err(timed_out)?;
 
-            comparison.refresh_comparison_result();
+            comparison.refresh_settings_comparison();
             Ok(Vec::new())
         })
     }

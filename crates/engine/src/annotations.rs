@@ -82,12 +82,12 @@ impl Annotation {
     }
 
     /// Whether the annotation accumulates details over all its occurrences.
-    fn has_details(&self) -> bool {
+    fn has_accumulated_details(&self) -> bool {
         self.detail != Detail::None
     }
 
     /// Merges in the details of an earlier annotation with the same message.
-    fn merge_details(&mut self, earlier: Self) {
+    fn merge_annotation_details(&mut self, earlier: Self) {
         match (&mut self.detail, earlier.detail) {
             (Detail::Occurrences(count), Detail::Occurrences(more)) => *count = count.saturating_add(more),
             (
@@ -153,10 +153,10 @@ impl Annotations {
         if let Some(existing) = self.by_message.remove(&key) {
             let evaluation_order = |(start, end): (u32, u32)| (end, u32::MAX - start);
             let existing_is_later = evaluation_order(existing.span) > evaluation_order(annotation.span);
-            if existing_is_later != annotation.has_details() {
+            if existing_is_later != annotation.has_accumulated_details() {
                 annotation.span = existing.span;
             }
-            annotation.merge_details(existing);
+            annotation.merge_annotation_details(existing);
         }
         self.by_message.insert(key, annotation);
     }
@@ -282,29 +282,32 @@ fn append_metric_name(text: &str, name: &str) -> String {
 
 /// One method for each of Prometheus's annotations.
 impl Annotations {
-    fn add_warning(&mut self, text: &str, span: Span) {
+    fn add_warning_annotation(&mut self, text: &str, span: Span) {
         self.add(AnnotationKind::Warning, format!("PromQL warning: {text}"), span);
     }
 
-    fn add_info(&mut self, text: &str, span: Span) {
+    fn add_info_annotation(&mut self, text: &str, span: Span) {
         self.add(AnnotationKind::Info, format!("PromQL info: {text}"), span);
     }
 
     pub(crate) fn add_invalid_quantile_warning(&mut self, q: f64, span: Span) {
-        self.add_warning(&format!("quantile value should be between 0 and 1, got {}", general(q)), span);
+        self.add_warning_annotation(
+            &format!("quantile value should be between 0 and 1, got {}", general(q)),
+            span,
+        );
     }
 
     pub(crate) fn add_invalid_ratio_warning(&mut self, got: f64, capped: f64, span: Span) {
         let got = general(got);
         let capped = general(capped);
-        self.add_warning(
+        self.add_warning_annotation(
             &format!("ratio value should be between -1 and 1, got {got}, capping to {capped}"),
             span,
         );
     }
 
     pub(crate) fn add_invalid_integral_method_warning(&mut self, got: f64, span: Span) {
-        self.add_warning(
+        self.add_warning_annotation(
             &format!("integral method should be 0, 1 or 2, got {}, using 2", general(got)),
             span,
         );
@@ -312,57 +315,63 @@ impl Annotations {
 
     pub(crate) fn add_bad_bucket_label_warning(&mut self, name: &str, label: &str, span: Span) {
         let text = format!("bucket label \"le\" is missing or has a malformed value of {}", quote(label));
-        self.add_warning(&append_metric_name(&text, name), span);
+        self.add_warning_annotation(&append_metric_name(&text, name), span);
     }
 
     pub(crate) fn add_mixed_floats_histograms_warning(&mut self, name: &str, span: Span) {
-        self.add_warning(
+        self.add_warning_annotation(
             &format!("encountered a mix of histograms and floats for metric name {}", quote(name)),
             span,
         );
     }
 
     pub(crate) fn add_mixed_types_in_aggregation_warning(&mut self, span: Span) {
-        self.add_warning("encountered a mix of histograms and floats for aggregation", span);
+        self.add_warning_annotation("encountered a mix of histograms and floats for aggregation", span);
     }
 
     pub(crate) fn add_mixed_classic_native_warning(&mut self, name: &str, span: Span) {
-        self.add_warning(
+        self.add_warning_annotation(
             &append_metric_name("vector contains a mix of classic and native histograms", name),
             span,
         );
     }
 
     pub(crate) fn add_histogram_not_counter_warning(&mut self, name: &str, span: Span) {
-        self.add_warning(&format!("this native histogram metric is not a counter: {}", quote(name)), span);
+        self.add_warning_annotation(
+            &format!("this native histogram metric is not a counter: {}", quote(name)),
+            span,
+        );
     }
 
     pub(crate) fn add_histogram_not_gauge_warning(&mut self, name: &str, span: Span) {
-        self.add_warning(&format!("this native histogram metric is not a gauge: {}", quote(name)), span);
+        self.add_warning_annotation(
+            &format!("this native histogram metric is not a gauge: {}", quote(name)),
+            span,
+        );
     }
 
     pub(crate) fn add_mixed_bucket_schemas_warning(&mut self, name: &str, span: Span) {
         let text =
             "vector contains a mix of histograms with exponential and custom buckets schemas for metric name";
-        self.add_warning(&format!("{text} {}", quote(name)), span);
+        self.add_warning_annotation(&format!("{text} {}", quote(name)), span);
     }
 
     pub(crate) fn add_incompatible_buckets_warning(&mut self, operator: &str, span: Span) {
-        self.add_warning(
+        self.add_warning_annotation(
             &format!("incompatible bucket layout encountered for binary operator {operator}"),
             span,
         );
     }
 
     pub(crate) fn add_sort_in_range_query_warning(&mut self, span: Span) {
-        self.add_warning(
+        self.add_warning_annotation(
             "sort is ineffective for range queries since results are always ordered by labels",
             span,
         );
     }
 
     pub(crate) fn add_counter_reset_collision_warning(&mut self, operation: Operation, span: Span) {
-        self.add_warning(
+        self.add_warning_annotation(
             &format!("conflicting counter resets during histogram {}", operation.as_str()),
             span,
         );
@@ -380,12 +389,12 @@ impl Annotations {
 
     pub(crate) fn add_possible_non_counter_info(&mut self, name: &str, span: Span) {
         let text = "metric might not be a counter, name does not end in _total/_sum/_count/_bucket:";
-        self.add_info(&format!("{text} {}", quote(name)), span);
+        self.add_info_annotation(&format!("{text} {}", quote(name)), span);
     }
 
     pub(crate) fn add_non_counter_type_label_info(&mut self, name: &str, kind: &str, span: Span) {
         let text = "metric might not be a counter, __type__ label is not set to \"counter\" or \"histogram\"";
-        self.add_info(&format!("{text}, got {}: {}", quote(kind), quote(name)), span);
+        self.add_info_annotation(&format!("{text}, got {}: {}", quote(kind), quote(name)), span);
     }
 
     pub(crate) fn add_forced_monotonicity_info(
@@ -414,27 +423,27 @@ impl Annotations {
 
     pub(crate) fn add_incompatible_types_info(&mut self, lhs: &str, operator: &str, rhs: &str, span: Span) {
         let text = "incompatible sample types encountered for binary operator";
-        self.add_info(&format!("{text} \"{operator}\": {lhs} {operator} {rhs}"), span);
+        self.add_info_annotation(&format!("{text} \"{operator}\": {lhs} {operator} {rhs}"), span);
     }
 
     pub(crate) fn add_histogram_ignored_in_aggregation_info(&mut self, aggregation: &str, span: Span) {
-        self.add_info(&format!("ignored histogram in {aggregation} aggregation"), span);
+        self.add_info_annotation(&format!("ignored histogram in {aggregation} aggregation"), span);
     }
 
     pub(crate) fn add_histogram_ignored_in_range_info(&mut self, name: &str, span: Span) {
         let text = "ignored histograms in a range containing both floats and histograms for metric name";
-        self.add_info(&format!("{text} {}", quote(name)), span);
+        self.add_info_annotation(&format!("{text} {}", quote(name)), span);
     }
 
     pub(crate) fn add_quantile_nan_result_info(&mut self, name: &str, span: Span) {
-        self.add_info(
+        self.add_info_annotation(
             &append_metric_name("input to histogram_quantile has NaN observations, result is NaN", name),
             span,
         );
     }
 
     pub(crate) fn add_quantile_nan_skew_info(&mut self, name: &str, span: Span) {
-        self.add_info(
+        self.add_info_annotation(
             &append_metric_name(
                 "input to histogram_quantile has NaN observations, result is skewed higher",
                 name,
@@ -445,11 +454,11 @@ impl Annotations {
 
     pub(crate) fn add_fraction_nans_info(&mut self, name: &str, span: Span) {
         let text = "input to histogram_fraction has NaN observations, which are excluded from all fractions";
-        self.add_info(&append_metric_name(text, name), span);
+        self.add_info_annotation(&append_metric_name(text, name), span);
     }
 
     pub(crate) fn add_mismatched_custom_buckets_info(&mut self, operation: Operation, span: Span) {
-        self.add_info(
+        self.add_info_annotation(
             &format!("mismatched custom buckets were reconciled during {}", operation.as_str()),
             span,
         );

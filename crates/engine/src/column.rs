@@ -40,7 +40,7 @@ pub(crate) enum Cell {
 
 impl Column {
     /// Creates a column without any values.
-    pub(crate) fn without_values(labels: Labels, steps: usize) -> Self {
+    pub(crate) fn new_empty(labels: Labels, steps: usize) -> Self {
         Self { labels, drop_name: false, floats: vec![ABSENT; steps], histograms: Vec::new() }
     }
 
@@ -139,13 +139,13 @@ impl Charge {
 
     /// Reserves another `bytes` of memory from the query's budget. Fails if the budget is
     /// exhausted.
-    pub(crate) fn reserve(&mut self, bytes: u64) -> Result<(), Failure> {
+    pub(crate) fn reserve_memory(&mut self, bytes: u64) -> Result<(), Failure> {
         self.bytes += bytes;
         self.budget.charge_memory(bytes)
     }
 
     /// Releases up to `bytes` of the reserved memory back to the query's budget.
-    pub(crate) fn release(&mut self, bytes: u64) {
+    pub(crate) fn release_memory(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         self.budget.release_memory(bytes);
@@ -180,7 +180,7 @@ impl Columns {
 
     /// Returns the columns. Their memory stays charged until the query ends, to cover the result
     /// that replaces them.
-    pub(crate) fn into_result(mut self) -> Vec<Column> {
+    pub(crate) fn into_charged_columns(mut self) -> Vec<Column> {
         self.charge.bytes = 0;
         self.list
     }
@@ -194,7 +194,7 @@ impl Columns {
 
     /// Appends a column. Fails if the memory budget is exhausted.
     pub(crate) fn push(&mut self, column: Column) -> Result<(), Failure> {
-        self.charge.reserve(column.memory_bytes())?;
+        self.charge.reserve_memory(column.memory_bytes())?;
         self.list.push(column);
         Ok(())
     }

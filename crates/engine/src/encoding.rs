@@ -1,4 +1,5 @@
-//! Encoding primitives of fragments and partials: integers, floats, runs of floats, labels and histograms.
+//! Encoding primitives for the query fragments and partial results that nodes exchange: integers,
+//! floats, runs of floats, labels and histograms.
 //!
 //! Integers are 7-bit varints, low bits first; signed ones use zigzag. A list begins with its length, which is checked
 //! against the remaining bytes (or its memory against the budget) before anything is allocated. `fragment.rs` and
@@ -41,13 +42,13 @@ impl Writer {
         self.bytes.extend_from_slice(&value.to_bits().to_le_bytes());
     }
 
-    pub(crate) fn write_blob(&mut self, bytes: &[u8]) {
+    pub(crate) fn write_length_prefixed_bytes(&mut self, bytes: &[u8]) {
         self.write_varint(bytes.len() as u64);
         self.bytes.extend_from_slice(bytes);
     }
 
     pub(crate) fn write_text(&mut self, text: &str) {
-        self.write_blob(text.as_bytes());
+        self.write_length_prefixed_bytes(text.as_bytes());
     }
 
     /// Writes `labels` as the length of the prefix shared with `previous`, followed by the
@@ -57,7 +58,7 @@ impl Writer {
         let old = previous.as_bytes();
         let shared = new.iter().zip(old).take_while(|(a, b)| a == b).count();
         self.write_varint(shared as u64);
-        self.write_blob(&new[shared..]);
+        self.write_length_prefixed_bytes(&new[shared..]);
     }
 
     /// Writes floats as runs: absent values, repeated values, delta-encoded integers or raw bits.
@@ -65,7 +66,7 @@ impl Writer {
         let mut position = 0;
         let mut last_integer = 0i64;
         while position < values.len() {
-            let (kind, len) = classify_first_run(&values[position..]);
+            let (kind, len) = choose_next_float_run_encoding(&values[position..]);
             self.write_varint((len as u64) << 2 | kind as u64);
             let run_values = &values[position..position + len];
             match kind {
@@ -128,7 +129,7 @@ fn is_small_integer(value: f64) -> bool {
 }
 
 /// Returns the encoding and length of the first run of floats in `values`, which must not be empty.
-fn classify_first_run(values: &[f64]) -> (RunKind, usize) {
+fn choose_next_float_run_encoding(values: &[f64]) -> (RunKind, usize) {
     let first = values[0];
     let repeats = values.iter().take_while(|v| v.to_bits() == first.to_bits()).count();
     if is_absent(first) {
@@ -175,7 +176,7 @@ impl<'b> Reader<'b> {
     }
 
     /// Fails if there are unread bytes.
-    pub(crate) fn expect_end(&self) -> Result<(), Failure> {
+    pub(crate) fn ensure_no_trailing_bytes(&self) -> Result<(), Failure> {
         if self.remaining_len() == 0 { Ok(()) } else { Err(self.corruption_error("trailing bytes")) }
     }
 
@@ -239,13 +240,13 @@ impl<'b> Reader<'b> {
         }
     }
 
-    pub(crate) fn read_blob(&mut self) -> Result<&'b [u8], Failure> {
+    pub(crate) fn read_length_prefixed_bytes(&mut self) -> Result<&'b [u8], Failure> {
         let len = self.read_list_len(1)?;
         self.read_bytes(len)
     }
 
     pub(crate) fn read_text(&mut self) -> Result<String, Failure> {
-        let bytes = self.read_blob()?;
+        let bytes = self.read_length_prefixed_bytes()?;
         String::from_utf8(bytes.to_vec()).map_err(|_| self.corruption_error("text that is not UTF-8"))
     }
 
@@ -255,9 +256,9 @@ impl<'b> Reader<'b> {
             .as_bytes()
             .get(..shared)
             .ok_or_else(|| self.corruption_error("shared label prefix is too long"))?;
-        let suffix = self.read_blob()?;
+        let suffix = self.read_length_prefixed_bytes()?;
         let bytes = [prefix, suffix].concat();
-        Labels::from_canonical(&bytes).map_err(|e| self.corruption_error(&e.to_string()))
+        Labels::from_canonical_bytes(&bytes).map_err(|e| self.corruption_error(&e.to_string()))
     }
 
     /// Reads `count` floats. The caller must have checked that they fit into memory.
@@ -355,7 +356,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn any_float() -> impl Strategy<Value = f64> {
+    fn arbitrary_float_strategy() -> impl Strategy<Value = f64> {
         prop_oneof![
             Just(ABSENT),
             Just(-0.0),
@@ -372,12 +373,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn floats_round_trip_bit_exactly(values in prop::collection::vec(any_float(), 0..80)) {
+        fn floats_round_trip_bit_exactly(values in prop::collection::vec(arbitrary_float_strategy(), 0..80)) {
             let mut writer = Writer::default();
             writer.write_floats(&values);
             let mut reader = Reader::new(&writer.bytes);
             prop_assert_eq!(to_bit_patterns(&reader.read_floats(values.len()).unwrap()), to_bit_patterns(&values));
-            reader.expect_end().unwrap();
+            reader.ensure_no_trailing_bytes().unwrap();
         }
 
         #[test]

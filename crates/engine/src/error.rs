@@ -17,8 +17,8 @@ pub enum EvalError {
     /// The expression uses a PromQL feature that is not implemented yet.
     #[error("not supported yet: {0}")]
     Unimplemented(String),
-    /// The source failed, or the budget (memory, deadline, cancellation) stopped the query. The
-    /// failure's code distinguishes these cases.
+    /// Reading the series from storage failed, or the query's budget (memory, deadline,
+    /// cancellation) stopped it. The failure's code distinguishes these cases.
     #[error("{0}")]
     Source(#[from] Failure),
 }

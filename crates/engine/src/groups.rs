@@ -54,12 +54,12 @@ impl State {
     }
 
     /// Returns the memory size in bytes of an empty accumulator for `op` with `steps` steps.
-    fn initial_bytes(op: AggregateOp, steps: usize) -> u64 {
-        let sums_bytes = ExactSums::initial_bytes(steps);
+    fn empty_accumulator_bytes(op: AggregateOp, steps: usize) -> u64 {
+        let sums_bytes = ExactSums::initial_memory_bytes(steps);
         match op {
             AggregateOp::Sum | AggregateOp::Avg => sums_bytes + 4 * steps as u64,
             AggregateOp::Min | AggregateOp::Max => 8 * steps as u64,
-            AggregateOp::Stddev | AggregateOp::Stdvar => Moments::initial_bytes(steps),
+            AggregateOp::Stddev | AggregateOp::Stdvar => Moments::initial_memory_bytes(steps),
             // `quantile` keeps one `Vec` per step (24 bytes), which allocates at least four values
             // (32 bytes).
             AggregateOp::Quantile => (24 + 32) * steps as u64,
@@ -67,7 +67,7 @@ impl State {
         }
     }
 
-    fn add_floats(&mut self, op: AggregateOp, floats: &[f64]) {
+    fn accumulate_float_values(&mut self, op: AggregateOp, floats: &[f64]) {
         match self {
             Self::Sum { sums, count } => {
                 sums.add_column(floats);
@@ -79,7 +79,7 @@ impl State {
                 }
             }
             Self::Count(count) => count_present_values(count, floats),
-            Self::Moments(moments) => moments.add_column(floats),
+            Self::Moments(moments) => moments.add_series_values(floats),
             Self::Values(values) => {
                 for (values, value) in values.iter_mut().zip(floats).filter(|(_, v)| !is_absent(**v)) {
                     values.push(*value);
@@ -90,14 +90,14 @@ impl State {
 
     /// Adds values that another query engine has already aggregated. `members` is the number of
     /// series behind the value at each step.
-    pub(crate) fn add_aggregated(&mut self, op: AggregateOp, floats: &[f64], members: &[u32]) {
+    pub(crate) fn add_preaggregated_values(&mut self, op: AggregateOp, floats: &[f64], members: &[u32]) {
         let count = match self {
             Self::Sum { sums, count } => {
                 sums.add_column(floats);
                 count
             }
             Self::Count(count) => count,
-            _ => return self.add_floats(op, floats),
+            _ => return self.accumulate_float_values(op, floats),
         };
         count.iter_mut().zip(members).for_each(|(count, more)| *count = count.saturating_add(*more));
     }
@@ -106,7 +106,7 @@ impl State {
     fn merge(&mut self, op: AggregateOp, other: Self) {
         let merge_sums = |into: &mut ExactSums, from: &ExactSums, count: &[u32]| {
             for step in (0..count.len()).filter(|step| count[*step] > 0) {
-                into.merge_at(step, &from.exact_sum_at(step));
+                into.add_exact_sum_at_step(step, &from.exact_sum_at_step(step));
             }
         };
         let add_counts = |into: &mut [u32], from: &[u32]| {
@@ -219,12 +219,18 @@ impl Groups {
     }
 
     /// Returns the group whose labels have the canonical encoding `key`, creating it if needed.
-    pub(crate) fn get_or_insert(&mut self, key: &[u8]) -> Result<&mut Accumulator, EvalError> {
+    pub(crate) fn get_or_create_group_accumulator(
+        &mut self,
+        key: &[u8],
+    ) -> Result<&mut Accumulator, EvalError> {
         let index = match self.index_by_key.get(key) {
             Some(index) => *index,
             None => {
-                self.charge.reserve(State::initial_bytes(self.op, self.steps) + 2 * key.len() as u64 + 64)?;
-                let labels = Labels::from_canonical(key).map_err(|e| EvalError::Invalid(e.to_string()))?;
+                self.charge.reserve_memory(
+                    State::empty_accumulator_bytes(self.op, self.steps) + 2 * key.len() as u64 + 64,
+                )?;
+                let labels =
+                    Labels::from_canonical_bytes(key).map_err(|e| EvalError::Invalid(e.to_string()))?;
                 self.index_by_key.insert(key.to_vec(), self.accumulators.len());
                 self.accumulators.push(Accumulator::new(self.op, labels, self.steps));
                 self.accumulators.len() - 1
@@ -235,7 +241,7 @@ impl Groups {
 
     /// Adds `column`, whose metric name is `name`, to the group with the encoded labels `key`. Adds
     /// an annotation if the operator ignores the column's histograms.
-    pub(crate) fn add_column(
+    pub(crate) fn add_series_to_aggregation_group(
         &mut self,
         key: &[u8],
         column: &Column,
@@ -245,12 +251,12 @@ impl Groups {
     ) -> Result<(), EvalError> {
         let op = self.op;
         if op == AggregateOp::Quantile {
-            self.charge.reserve(8 * self.steps as u64)?;
+            self.charge.reserve_memory(8 * self.steps as u64)?;
         }
 
-        let group = self.get_or_insert(key)?;
+        let group = self.get_or_create_group_accumulator(key)?;
         group.drop_name |= column.drop_name;
-        group.state.add_floats(op, &column.floats);
+        group.state.accumulate_float_values(op, &column.floats);
 
         if column.histograms.iter().all(Option::is_none) {
             return Ok(());
@@ -279,23 +285,24 @@ impl Groups {
         for custom in [false, true].into_iter().filter(|custom| seen_bucket_kinds[usize::from(*custom)]) {
             group.record_metric_name(custom, name);
         }
-        Ok(self.charge.reserve(added_bytes)?)
+        Ok(self.charge.reserve_memory(added_bytes)?)
     }
 
-    /// Reserves `bytes` of memory. Fails if the budget is exhausted.
+    /// Reserves `bytes` of the query's memory budget. Fails if the budget is exhausted.
     pub(crate) fn reserve_memory(&mut self, bytes: u64) -> Result<(), Failure> {
-        self.charge.reserve(bytes)
+        self.charge.reserve_memory(bytes)
     }
 
     /// Merges in the groups of another shard or node, which must have the same operator and steps.
     pub(crate) fn merge(&mut self, other: Self) -> Result<(), EvalError> {
         let op = self.op;
         let mut added_bytes = 0;
-        // Release the reservation of `other`, whose groups are freed as they are merged.
+        // Release the memory reserved by `other`, whose aggregation groups are freed as they are
+        // merged.
         drop(other.charge);
 
         for incoming in other.accumulators {
-            let group = self.get_or_insert(incoming.labels.as_bytes())?;
+            let group = self.get_or_create_group_accumulator(incoming.labels.as_bytes())?;
             group.drop_name |= incoming.drop_name;
             group.state.merge(op, incoming.state);
             for (step, sum) in incoming.histograms {
@@ -315,7 +322,7 @@ impl Groups {
             }
         }
 
-        Ok(self.charge.reserve(added_bytes)?)
+        Ok(self.charge.reserve_memory(added_bytes)?)
     }
 
     /// Converts each group to a result column. The conversion is lazy, because a column can be
@@ -329,13 +336,13 @@ impl Groups {
     ) -> impl Iterator<Item = Column> {
         let Self { op, steps, accumulators, mut charge, .. } = self;
         accumulators.into_iter().map(move |group| {
-            charge.release(State::initial_bytes(op, steps));
-            finish_group(op, steps, group, quantiles, site, &mut annotations.borrow_mut())
+            charge.release_memory(State::empty_accumulator_bytes(op, steps));
+            compute_aggregation_group_result(op, steps, group, quantiles, site, &mut annotations.borrow_mut())
         })
     }
 }
 
-fn finish_group(
+fn compute_aggregation_group_result(
     op: AggregateOp,
     steps: usize,
     group: Accumulator,
@@ -377,7 +384,7 @@ fn finish_group(
         if sum.has_mismatched_bounds() {
             annotations.add_mismatched_custom_buckets_info(Operation::Aggregation, site.span);
         }
-        if sum.mixes_exponential_and_custom() {
+        if sum.mixes_exponential_and_custom_buckets() {
             // The annotation names the metric that would cause the conflict if series were added in
             // name order: the later of the first exponential and the first custom histogram.
             let name = names.iter().flatten().max().map_or("", String::as_str);
@@ -389,14 +396,14 @@ fn finish_group(
             column.floats[step] = ABSENT;
             continue;
         }
-        if sum.mixes_exponential_and_custom() {
+        if sum.mixes_exponential_and_custom_buckets() {
             continue;
         }
 
         if sum.has_conflicting_reset_hints() {
             annotations.add_counter_reset_collision_warning(Operation::Aggregation, site.span);
         }
-        let mut h = sum.finish(op == AggregateOp::Avg);
+        let mut h = sum.to_sum_or_mean(op == AggregateOp::Avg);
         compact_histogram(&mut h);
         column.set_histogram(step, Arc::new(h));
     }

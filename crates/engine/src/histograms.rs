@@ -7,7 +7,11 @@ use crate::histogram;
 
 /// Returns `a + b`, or `a − b` if `subtract` is set, compacted. Layouts are reconciled as by
 /// PromQL's operators. Fails if one has exponential and the other custom buckets.
-pub fn add_or_subtract(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, EvalError> {
+pub fn add_or_subtract_histograms(
+    a: &Histogram,
+    b: &Histogram,
+    subtract: bool,
+) -> Result<Histogram, EvalError> {
     let mut sum = a.clone();
     let outcome = if subtract {
         histogram::subtract_histogram(&mut sum, b)
@@ -23,8 +27,8 @@ pub fn add_or_subtract(a: &Histogram, b: &Histogram, subtract: bool) -> Result<H
     }
 }
 
-/// Whether there is a counter reset between `previous` and `h`, judged only by their counts and
-/// layouts. The hint of `h` is ignored.
+/// Whether there is a counter reset between the histograms `previous` and `h`, judged only by their
+/// counts and bucket layouts. The counter reset hint of `h` is ignored.
 pub fn is_reset_ignoring_hint(h: &Histogram, previous: &Histogram) -> bool {
     let mut h = h.clone();
     h.reset_hint = model::histogram::ResetHint::Unknown;

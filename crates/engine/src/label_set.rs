@@ -72,7 +72,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn raw_pairs_cover_the_whole_encoding(a in prop::collection::btree_map("[a-c_é]{1,3}", "[a-cé]{1,200}", 0..4)) {
+        fn raw_label_pairs_concatenate_to_the_encoded_label_set(a in prop::collection::btree_map("[a-c_é]{1,3}", "[a-cé]{1,200}", 0..4)) {
             let a = Labels::from_pairs(a).unwrap();
             let joined: Vec<u8> = raw_label_pairs(&a).flat_map(|(_, _, pair)| pair.to_vec()).collect();
             prop_assert_eq!(joined, a.as_bytes());

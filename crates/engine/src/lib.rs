@@ -131,11 +131,11 @@ pub fn evaluate(
     source: &dyn SeriesSource,
     ctx: &EvalContext,
 ) -> Result<EvalResult, EvalError> {
-    let plan = lower::lower_to_plan(expr, grid, ctx)?;
+    let plan = lower::lower_query_to_plan(expr, grid, ctx)?;
     let annotations = RefCell::new(Annotations::default());
     let remote_results = distribute::no_remote_results();
     let select_options = eval::SelectOptions::default();
-    let value = eval::retry_on_type_labels(&annotations, |type_labels| {
+    let value = eval::evaluate_with_retry_on_type_or_unit_labels(&annotations, |type_labels| {
         eval::Evaluator {
             source,
             ctx,
@@ -146,7 +146,7 @@ pub fn evaluate(
             type_labels,
             select_options,
         }
-        .evaluate_root(&plan)
+        .evaluate_root_expression(&plan)
     })?;
     Ok(EvalResult { value, annotations: annotations.into_inner() })
 }

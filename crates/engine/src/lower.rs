@@ -21,24 +21,24 @@ use crate::{EvalContext, EvalError};
 const MAX_DEPTH: usize = 1250;
 
 /// Converts the parsed expression `expr` to a plan for a query over the steps of `grid`.
-pub(crate) fn lower_to_plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<Node, EvalError> {
+pub(crate) fn lower_query_to_plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<Node, EvalError> {
     let lowering = Lowering {
         start: grid.start,
         end: ctx.end_ms,
         step: if ctx.is_instant { 0 } else { grid.step },
         subquery_step: ctx.subquery_step_ms.max(1),
     };
-    let (mut node, invariance) = lowering.lower_expr(expr, ExprPosition::default())?;
+    let (mut node, invariance) = lowering.lower_expr_to_plan_node(expr, ExprPosition::default())?;
     node.evaluate_once = invariance.evaluate_once;
     Ok(node)
 }
 
-/// Converts a pushed-down query part to a plan. The part was already lowered once within its query.
+/// Converts a pushed-down subexpression to a plan. It was already lowered once within its query.
 /// `counts_only` is set if the enclosing expression needs only the counts and sums of histograms.
-pub(crate) fn lower_pushed_down_part(expr: &Expr, counts_only: bool) -> Result<Node, EvalError> {
+pub(crate) fn lower_pushed_down_subexpression(expr: &Expr, counts_only: bool) -> Result<Node, EvalError> {
     let lowering = Lowering { start: 0, end: 0, step: 0, subquery_step: 1 };
     let position = ExprPosition { in_stats_function: counts_only, ..ExprPosition::default() };
-    Ok(lowering.lower_expr(expr, position)?.0)
+    Ok(lowering.lower_expr_to_plan_node(expr, position)?.0)
 }
 
 /// The context for lowering: the query's time parameters in ms.
@@ -69,8 +69,8 @@ struct ExprPosition {
 }
 
 impl ExprPosition {
-    /// Returns the context for the children of a node of `kind` that has this context.
-    fn for_children(self, kind: &ExprKind) -> Self {
+    /// Given this context of an expression of `kind`, returns the context of its subexpressions.
+    fn child_expression_context(self, kind: &ExprKind) -> Self {
         let mut position = Self { depth: self.depth + 1, ..self };
         match kind {
             ExprKind::Subquery(_) => position.needs_buckets = true,
@@ -100,14 +100,18 @@ impl Invariance {
 }
 
 impl Lowering {
-    fn lower_expr(&self, expr: &Expr, outer: ExprPosition) -> Result<(Node, Invariance), EvalError> {
+    fn lower_expr_to_plan_node(
+        &self,
+        expr: &Expr,
+        outer: ExprPosition,
+    ) -> Result<(Node, Invariance), EvalError> {
         if outer.depth > MAX_DEPTH {
             return Err(EvalError::Invalid(format!(
                 "expression is nested more than {MAX_DEPTH} levels deep"
             )));
         }
 
-        let position = outer.for_children(&expr.kind);
+        let position = outer.child_expression_context(&expr.kind);
         let (kind, invariance) = match &expr.kind {
             ExprKind::Number { value, .. } => {
                 (Kind::Number(*value), Invariance { invariant: true, evaluate_once: false })
@@ -137,16 +141,16 @@ impl Lowering {
                         Invariance { invariant: true, evaluate_once: false },
                     )
                 } else {
-                    self.lower_call(call.function, &call.args, position)?
+                    self.lower_function_call(call.function, &call.args, position)?
                 }
             }
             ExprKind::Aggregate(a) => self.lower_aggregation(a, position)?,
-            ExprKind::Binary(b) => self.lower_binary(b, position)?,
+            ExprKind::Binary(b) => self.lower_binary_expr(b, position)?,
             ExprKind::Unary(minus, inner) => {
-                let (inner, invariance) = self.lower_expr(inner, position)?;
+                let (inner, invariance) = self.lower_expr_to_plan_node(inner, position)?;
                 (if *minus { Kind::Negate(Box::new(inner)) } else { Kind::Plus(Box::new(inner)) }, invariance)
             }
-            ExprKind::Paren(inner) => return self.lower_expr(inner, position),
+            ExprKind::Paren(inner) => return self.lower_expr_to_plan_node(inner, position),
         };
         Ok((Node { kind, span: expr.span, evaluate_once: false, remote_part: None }, invariance))
     }
@@ -166,13 +170,13 @@ impl Lowering {
     fn lower_selector(&self, s: &Selector, position: ExprPosition) -> Result<Select, EvalError> {
         Ok(Select {
             matchers: s.matchers.clone(),
-            time: self.lower_modifiers(&s.modifiers)?,
+            time: self.resolve_offset_and_at_modifiers(&s.modifiers)?,
             extended: s.extended,
             histogram_stats_only: position.in_stats_function && !position.needs_buckets,
         })
     }
 
-    fn lower_modifiers(&self, m: &Modifiers) -> Result<TimeShift, EvalError> {
+    fn resolve_offset_and_at_modifiers(&self, m: &Modifiers) -> Result<TimeShift, EvalError> {
         let offset = self.resolve_duration(m.offset_ms, m.offset_expr.as_ref(), true)?;
         let at = m.at.map(|at| match at {
             At::Time(t) => t,
@@ -183,14 +187,14 @@ impl Lowering {
     }
 
     fn lower_subquery(&self, s: &Subquery, position: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
-        let (mut inner, invariance) = self.lower_expr(&s.expr, position)?;
+        let (mut inner, invariance) = self.lower_expr_to_plan_node(&s.expr, position)?;
         inner.evaluate_once = invariance.invariant;
         let range = self.resolve_duration(s.range_ms, s.range_expr.as_ref(), false)?;
         let step = match self.resolve_duration(s.step_ms, s.step_expr.as_ref(), false)? {
             0 => self.subquery_step,
             step => step,
         };
-        let time = self.lower_modifiers(&s.modifiers)?;
+        let time = self.resolve_offset_and_at_modifiers(&s.modifiers)?;
         let fixed = time.at.is_some();
         Ok((
             Kind::Subquery(Box::new(SubqueryNode { inner, range, step, time })),
@@ -198,7 +202,7 @@ impl Lowering {
         ))
     }
 
-    fn lower_call(
+    fn lower_function_call(
         &self,
         function: &'static Function,
         args: &[Expr],
@@ -210,7 +214,7 @@ impl Lowering {
         let mut evaluate_once_flags = Vec::with_capacity(args.len());
 
         for arg in args {
-            let (node, invariance) = self.lower_expr(arg, position)?;
+            let (node, invariance) = self.lower_expr_to_plan_node(arg, position)?;
             is_invariant &= invariance.invariant;
             is_timestamp_of_fixed_selector &= invariance.invariant && matches!(node.kind, Kind::Select(_));
             nodes.push(node);
@@ -240,11 +244,11 @@ impl Lowering {
         a: &Aggregate,
         position: ExprPosition,
     ) -> Result<(Kind, Invariance), EvalError> {
-        let (inner, mut invariance) = self.lower_expr(&a.expr, position)?;
+        let (inner, mut invariance) = self.lower_expr_to_plan_node(&a.expr, position)?;
         let param = match &a.param {
             None => None,
             Some(param) => {
-                let (mut node, param_invariance) = self.lower_expr(param, position)?;
+                let (mut node, param_invariance) = self.lower_expr_to_plan_node(param, position)?;
                 // A parameter that varies by step makes the whole aggregation vary.
                 invariance = if param_invariance.invariant { invariance } else { Invariance::VARIANT };
                 node.evaluate_once = param_invariance.evaluate_once && !invariance.invariant;
@@ -260,9 +264,9 @@ impl Lowering {
         ))
     }
 
-    fn lower_binary(&self, b: &Binary, position: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
-        let (mut lhs, left) = self.lower_expr(&b.lhs, position)?;
-        let (mut rhs, right) = self.lower_expr(&b.rhs, position)?;
+    fn lower_binary_expr(&self, b: &Binary, position: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
+        let (mut lhs, left) = self.lower_expr_to_plan_node(&b.lhs, position)?;
+        let (mut rhs, right) = self.lower_expr_to_plan_node(&b.rhs, position)?;
         let invariance = if left.invariant && right.invariant {
             Invariance { invariant: true, evaluate_once: true }
         } else {

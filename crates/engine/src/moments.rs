@@ -16,7 +16,8 @@ const LARGE_THRESHOLD: f64 = f64::from_bits((1023 + 300) << 52);
 /// Large values are divided by 2^600 before they are squared.
 const LARGE_SCALE_BITS: i32 = 600;
 
-/// The tag that precedes an encoded sum of large squares. It differs from all tags of an exact sum.
+/// The tag byte that precedes the encoded sum of the squares of large values. It differs from all
+/// tag bytes that an encoded `ExactSum` can begin with.
 const LARGE_SQUARES_TAG: u8 = 0x40;
 
 /// The count, sum and sum of squares of a group, with one entry per step.
@@ -36,22 +37,22 @@ impl Moments {
     }
 
     /// Returns the memory size in bytes of an empty variance accumulator for `steps` steps.
-    pub(crate) fn initial_bytes(steps: usize) -> u64 {
-        2 * ExactSums::initial_bytes(steps) + 4 * steps as u64
+    pub(crate) fn initial_memory_bytes(steps: usize) -> u64 {
+        2 * ExactSums::initial_memory_bytes(steps) + 4 * steps as u64
     }
 
-    /// Adds the values of a series, one per step.
-    pub(crate) fn add_column(&mut self, floats: &[f64]) {
+    /// Adds the values of one series, one per query step, to the variance accumulator.
+    pub(crate) fn add_series_values(&mut self, floats: &[f64]) {
         self.sums.add_column(floats);
         for (step, value) in floats.iter().enumerate().filter(|(_, v)| !is_absent(**v)) {
             self.count[step] += 1;
             // Infinities and NaN need no square: they are already in the sum of the values, which
             // makes the variance NaN.
             if value.abs() < LARGE_THRESHOLD {
-                add_square(&mut self.squares, step, *value);
+                add_square_to_exact_sum(&mut self.squares, step, *value);
             } else if value.is_finite() {
                 let large = self.large_squares.get_or_insert_with(|| ExactSums::new(floats.len()));
-                add_square(large, step, scale_by_power_of_two(*value, -LARGE_SCALE_BITS));
+                add_square_to_exact_sum(large, step, scale_by_power_of_two(*value, -LARGE_SCALE_BITS));
             }
         }
     }
@@ -59,17 +60,19 @@ impl Moments {
     /// Merges in the counts, sums and sums of squares from another shard or node.
     pub(crate) fn merge(&mut self, other: &Self) {
         for step in (0..self.count.len()).filter(|step| other.count[*step] > 0) {
-            self.sums.merge_at(step, &other.sums.exact_sum_at(step));
-            self.squares.merge_at(step, &other.squares.exact_sum_at(step));
+            self.sums.add_exact_sum_at_step(step, &other.sums.exact_sum_at_step(step));
+            self.squares.add_exact_sum_at_step(step, &other.squares.exact_sum_at_step(step));
             if let Some(more) = &other.large_squares {
-                self.merge_large_squares(step, &more.exact_sum_at(step));
+                self.merge_squares_of_large_values(step, &more.exact_sum_at_step(step));
             }
             self.count[step] = self.count[step].saturating_add(other.count[step]);
         }
     }
 
-    fn merge_large_squares(&mut self, step: usize, more: &ExactSum) {
-        self.large_squares.get_or_insert_with(|| ExactSums::new(self.count.len())).merge_at(step, more);
+    fn merge_squares_of_large_values(&mut self, step: usize, more: &ExactSum) {
+        self.large_squares
+            .get_or_insert_with(|| ExactSums::new(self.count.len()))
+            .add_exact_sum_at_step(step, more);
     }
 
     /// Returns `(n·Σx² − (Σx)²) / n²`, or `None` if the step has no values. The numerator is
@@ -84,10 +87,10 @@ impl Moments {
         let large = self
             .large_squares
             .as_ref()
-            .map(|large| large.float_expansion(step, 0))
+            .map(|large| large.split_sum_into_floats(step, 0))
             .filter(|parts| parts[0] != 0.0);
         let scale_bits = if large.is_some() { LARGE_SCALE_BITS } else { 0 };
-        let sum = self.sums.float_expansion(step, scale_bits);
+        let sum = self.sums.split_sum_into_floats(step, scale_bits);
         if !sum[0].is_finite() {
             return Some(f64::NAN);
         }
@@ -99,8 +102,10 @@ impl Moments {
             total.add(error);
         };
 
-        let squares =
-            self.squares.float_expansion(step, 0).map(|part| scale_by_power_of_two(part, -2 * scale_bits));
+        let squares = self
+            .squares
+            .split_sum_into_floats(step, 0)
+            .map(|part| scale_by_power_of_two(part, -2 * scale_bits));
         for part in squares.into_iter().chain(large.into_iter().flatten()).filter(|part| *part != 0.0) {
             add_product(n, part);
         }
@@ -115,20 +120,20 @@ impl Moments {
     }
 
     /// Returns the number of values at each step.
-    pub(crate) fn counts(&self) -> &[u32] {
+    pub(crate) fn value_counts_per_step(&self) -> &[u32] {
         &self.count
     }
 
     /// Encodes the sums and the sums of squares. The counts are not encoded.
     pub(crate) fn write(&self, writer: &mut Writer) {
         let steps = || (0..self.count.len()).filter(|step| self.count[*step] > 0);
-        steps().for_each(|step| self.sums.exact_sum_at(step).write(writer));
+        steps().for_each(|step| self.sums.exact_sum_at_step(step).write(writer));
         for step in steps() {
             if let Some(large) = self.large_squares.as_ref().filter(|large| large.rounded_sum(step) != 0.0) {
                 writer.write_u8(LARGE_SQUARES_TAG);
-                large.exact_sum_at(step).write(writer);
+                large.exact_sum_at_step(step).write(writer);
             }
-            self.squares.exact_sum_at(step).write(writer);
+            self.squares.exact_sum_at_step(step).write(writer);
         }
     }
 
@@ -141,19 +146,19 @@ impl Moments {
 
         let steps: Vec<usize> = (0..moments.count.len()).filter(|step| moments.count[*step] > 0).collect();
         for step in &steps {
-            moments.sums.merge_at(*step, &ExactSum::read(reader)?);
+            moments.sums.add_exact_sum_at_step(*step, &ExactSum::read(reader)?);
         }
         for step in steps {
             if reader.skip_byte_if_equal(LARGE_SQUARES_TAG) {
-                moments.merge_large_squares(step, &ExactSum::read(reader)?);
+                moments.merge_squares_of_large_values(step, &ExactSum::read(reader)?);
             }
-            moments.squares.merge_at(step, &ExactSum::read(reader)?);
+            moments.squares.add_exact_sum_at_step(step, &ExactSum::read(reader)?);
         }
         Ok(moments)
     }
 }
 
-fn add_square(sums: &mut ExactSums, step: usize, value: f64) {
+fn add_square_to_exact_sum(sums: &mut ExactSums, step: usize, value: f64) {
     let (square, error) = two_product(value, value);
     sums.add(step, square);
     sums.add(step, error);
@@ -167,7 +172,7 @@ mod tests {
 
     fn variance_of(values: &[f64]) -> f64 {
         let mut moments = Moments::new(1);
-        values.iter().for_each(|value| moments.add_column(&[*value]));
+        values.iter().for_each(|value| moments.add_series_values(&[*value]));
         moments.variance(0).unwrap()
     }
 
@@ -198,12 +203,12 @@ mod tests {
             let mut merged = Moments::new(1);
             for part in [&values[..cut.min(values.len())], &values[cut.min(values.len())..]] {
                 let mut moments = Moments::new(1);
-                part.iter().for_each(|value| moments.add_column(&[*value]));
+                part.iter().for_each(|value| moments.add_series_values(&[*value]));
                 let mut writer = Writer::default();
                 moments.write(&mut writer);
                 let mut reader = Reader::new(&writer.bytes);
-                merged.merge(&Moments::read(moments.counts().to_vec(), &mut reader).unwrap());
-                reader.expect_end().unwrap();
+                merged.merge(&Moments::read(moments.value_counts_per_step().to_vec(), &mut reader).unwrap());
+                reader.ensure_no_trailing_bytes().unwrap();
             }
             prop_assert_eq!(merged.variance(0).unwrap().to_bits(), variance_of(&values).to_bits());
         }

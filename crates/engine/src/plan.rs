@@ -6,15 +6,15 @@ use model::Matcher;
 use promql::ast::{AggregateOp, BinaryOp, Extended, Span, ValueType, VectorMatching};
 use promql::functions::{Action, Function};
 
-/// A node of a plan.
+/// A node of a query plan: one PromQL subexpression.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) kind: Kind,
     pub(crate) span: Span,
     /// Whether the node has the same value at every step and is worth evaluating only once.
     pub(crate) evaluate_once: bool,
-    /// The index of the pushed-down query part that evaluates this plan node on other cluster
-    /// nodes; see `distribute`.
+    /// If this subexpression is pushed down to other cluster nodes, its index among the pushed-down
+    /// subexpressions; see `distribute`.
     pub(crate) remote_part: Option<usize>,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct TimeShift {
 
 impl TimeShift {
     /// Returns the evaluation time for the step at time `step`.
-    pub(crate) fn apply(self, step: i64) -> i64 {
+    pub(crate) fn evaluation_time_for_step(self, step: i64) -> i64 {
         self.at.unwrap_or(step).saturating_sub(self.offset)
     }
 }
@@ -132,7 +132,7 @@ pub(crate) enum ReferenceTime {
 }
 
 impl ReferenceTime {
-    fn combine(self, other: Self) -> Self {
+    fn merge_evaluation_times(self, other: Self) -> Self {
         match (self, other) {
             (Self::None, x) | (x, Self::None) => x,
             (a, b) if a == b => a,
@@ -158,16 +158,17 @@ impl Node {
                 other => other,
             },
             Kind::Aggregate(aggregation) => aggregation.inner.selector_evaluation_time(),
-            Kind::Binary(binary) => {
-                binary.lhs.selector_evaluation_time().combine(binary.rhs.selector_evaluation_time())
-            }
+            Kind::Binary(binary) => binary
+                .lhs
+                .selector_evaluation_time()
+                .merge_evaluation_times(binary.rhs.selector_evaluation_time()),
             Kind::Negate(inner) | Kind::Plus(inner) => inner.selector_evaluation_time(),
             Kind::Call(_) if self.value_type() == ValueType::Scalar => ReferenceTime::None,
             Kind::Call(call) => {
                 let args =
                     if call.function.action == Action::Info { &call.args[..1] } else { &call.args[..] };
                 match args.iter().fold(ReferenceTime::None, |combined, arg| {
-                    combined.combine(arg.selector_evaluation_time())
+                    combined.merge_evaluation_times(arg.selector_evaluation_time())
                 }) {
                     // A vector created without selectors, such as `vector(1)`, is evaluated at the
                     // step's time.

@@ -3,7 +3,7 @@
 
 use model::Histogram;
 
-use crate::histogram::{Bucket, all_buckets, fraction_below};
+use crate::histogram::{Bucket, all_buckets, bucket_fraction_below};
 
 /// The relative difference between the counts of neighbouring classic buckets below which it is
 /// treated as a rounding error.
@@ -187,7 +187,7 @@ pub(crate) enum NanEffect {
     None,
     /// The quantile falls above all buckets: the result is NaN.
     ResultIsNan,
-    /// A quantile is skewed higher, or a fraction excludes the NaN observations.
+    /// The histogram's NaN observations skew a quantile higher, or are excluded from a fraction.
     Skewed,
 }
 
@@ -311,10 +311,10 @@ pub(crate) fn native_histogram_fraction(lower: f64, upper: f64, h: &Histogram) -
                 if b.lower == f64::NEG_INFINITY {
                     b.count
                 } else {
-                    rank + b.count * fraction_below(&b, value, true)
+                    rank + b.count * bucket_fraction_below(&b, value, true)
                 }
             } else {
-                rank + b.count * fraction_below(&b, value, false)
+                rank + b.count * bucket_fraction_below(&b, value, false)
             }
         };
 

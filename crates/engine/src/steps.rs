@@ -8,19 +8,19 @@ use model::StepGrid;
 /// evaluators of the query.
 #[derive(Debug)]
 pub struct StepCounts {
-    grid: StepGrid,
+    step_grid: StepGrid,
     counts: Vec<(AtomicU64, AtomicU64)>,
 }
 
 impl StepCounts {
     /// Creates zero counts for the steps of `grid`.
     pub fn new(grid: StepGrid) -> Self {
-        Self { grid, counts: (0..grid.count).map(|_| Default::default()).collect() }
+        Self { step_grid: grid, counts: (0..grid.count).map(|_| Default::default()).collect() }
     }
 
     /// Returns the query's step grid.
-    pub fn grid(&self) -> StepGrid {
-        self.grid
+    pub fn step_grid(&self) -> StepGrid {
+        self.step_grid
     }
 
     /// Adds `total` samples to `step`, of which `new` were not visible to the previous step. Steps
@@ -33,7 +33,7 @@ impl StepCounts {
     }
 
     /// Returns the total and new samples counted so far for each step.
-    pub fn counts_by_step(&self) -> Vec<(u64, u64)> {
+    pub fn sample_counts_by_step(&self) -> Vec<(u64, u64)> {
         let read = |(total, new): &(AtomicU64, AtomicU64)| {
             (total.load(Ordering::Relaxed), new.load(Ordering::Relaxed))
         };
@@ -69,13 +69,16 @@ mod tests {
 
         let check = |query: &str, expected: &[(u64, u64)]| {
             let expr = parse(query, &ParseOptions::ALL).unwrap();
-            let grid = StepGrid::range(60_000, 180_000, 60_000);
-            let mut ctx =
-                EvalContext::for_range_query(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
+            let grid = StepGrid::for_range_query(60_000, 180_000, 60_000);
+            let mut ctx = EvalContext::for_range_query(
+                TenantId::anonymous(),
+                grid.last_step_time(),
+                QueryBudget::unlimited(),
+            );
             let counts = Arc::new(StepCounts::new(grid));
             ctx.step_counts = Some(Arc::clone(&counts));
             evaluate(&expr, grid, &source, &ctx).unwrap();
-            assert_eq!(counts.counts_by_step(), expected, "{query}");
+            assert_eq!(counts.sample_counts_by_step(), expected, "{query}");
         };
 
         check("m", &[(1, 1), (1, 1), (1, 1)]);

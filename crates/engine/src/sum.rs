@@ -48,7 +48,11 @@ impl WideSum {
         let bit = shift % 64;
         let wide = u128::from(mantissa) << bit;
         let parts = [wide as u64, (wide >> 64) as u64];
-        if bits >> 63 == 0 { self.add_at_limb(limb, parts) } else { self.sub_at_limb(limb, parts) }
+        if bits >> 63 == 0 {
+            self.add_words_with_carry(limb, parts)
+        } else {
+            self.subtract_words_with_borrow(limb, parts)
+        }
     }
 
     fn merge(&mut self, other: &Self) {
@@ -80,7 +84,7 @@ impl WideSum {
         }
     }
 
-    fn add_at_limb(&mut self, first: usize, parts: [u64; 2]) {
+    fn add_words_with_carry(&mut self, first: usize, parts: [u64; 2]) {
         let mut carry = false;
         for (i, limb) in self.limbs.iter_mut().enumerate().skip(first) {
             let part = parts.get(i - first).copied().unwrap_or(0);
@@ -93,7 +97,7 @@ impl WideSum {
         }
     }
 
-    fn sub_at_limb(&mut self, first: usize, parts: [u64; 2]) {
+    fn subtract_words_with_borrow(&mut self, first: usize, parts: [u64; 2]) {
         let mut borrow = false;
         for (i, limb) in self.limbs.iter_mut().enumerate().skip(first) {
             let part = parts.get(i - first).copied().unwrap_or(0);
@@ -109,7 +113,7 @@ impl WideSum {
     /// Returns the fixed-point sum divided by 2^`scale_bits`, rounded to the nearest float (ties to
     /// even). The scaling makes it possible to compute a mean from a sum that exceeds the largest
     /// float.
-    fn round_scaled(&self, scale_bits: i32) -> f64 {
+    fn scale_and_round_to_f64(&self, scale_bits: i32) -> f64 {
         if self.nan || (self.plus_inf && self.minus_inf) {
             return f64::NAN;
         }
@@ -193,7 +197,7 @@ impl ExactSums {
     }
 
     /// Returns the memory size of new sums for `steps` steps, in bytes.
-    pub(crate) fn initial_bytes(steps: usize) -> u64 {
+    pub(crate) fn initial_memory_bytes(steps: usize) -> u64 {
         (steps * 2 * size_of::<f64>() + size_of::<Self>()) as u64
     }
 
@@ -219,7 +223,8 @@ impl ExactSums {
                 let (sum, error) = two_sum(high[i], value);
                 let (new_low, spill) = two_sum(low[i], error);
                 (sums[i], lows[i]) = (sum, new_low);
-                // An infinite value makes the rounding error NaN, so it fails this check too.
+                // An infinite value makes the rounding error NaN, so it too counts as not fitting
+                // into the accumulator's two floats.
                 fits &= spill == 0.0;
             }
 
@@ -282,19 +287,19 @@ impl ExactSums {
                 let mut total = wide.clone();
                 total.add(self.high[step]);
                 total.add(self.low[step]);
-                total.round_scaled(scale_bits)
+                total.scale_and_round_to_f64(scale_bits)
             }
         }
     }
 
     /// Returns a copy of the exact sum at `step`.
-    pub(crate) fn exact_sum_at(&self, step: usize) -> ExactSum {
+    pub(crate) fn exact_sum_at_step(&self, step: usize) -> ExactSum {
         let wide = self.wide.get(step).cloned().flatten();
         ExactSum { high: self.high[step], low: self.low[step], wide }
     }
 
     /// Adds the exact sum `other` to the sum at `step`, without rounding.
-    pub(crate) fn merge_at(&mut self, step: usize, other: &ExactSum) {
+    pub(crate) fn add_exact_sum_at_step(&mut self, step: usize, other: &ExactSum) {
         self.add(step, other.high);
         self.add(step, other.low);
         if let Some(more) = &other.wide {
@@ -307,7 +312,7 @@ impl ExactSums {
 
     /// Returns the sum at `step`, divided by 2^`scale_bits`, as an unevaluated sum of floats with
     /// the largest first. It is accurate to about 212 bits, except for terms that underflow.
-    pub(crate) fn float_expansion(&self, step: usize, scale_bits: i32) -> [f64; 4] {
+    pub(crate) fn split_sum_into_floats(&self, step: usize, scale_bits: i32) -> [f64; 4] {
         let high = self.high[step];
         let low = self.low[step];
         let Some(wide) = self.wide.get(step).and_then(Option::as_ref) else {
@@ -327,7 +332,7 @@ impl ExactSums {
 
         let mut parts = [0.0; 4];
         for part in &mut parts {
-            *part = rest.round_scaled(0);
+            *part = rest.scale_and_round_to_f64(0);
             if !part.is_finite() {
                 break;
             }
@@ -400,7 +405,7 @@ impl ExactSum {
     fn scaled_sum(&self, scale_bits: i32) -> f64 {
         match self.wide {
             None => scale_by_power_of_two(self.high + self.low, -scale_bits),
-            Some(_) => self.to_wide_sum().round_scaled(scale_bits),
+            Some(_) => self.to_wide_sum().scale_and_round_to_f64(scale_bits),
         }
     }
 
@@ -422,7 +427,7 @@ impl ExactSum {
             None => two_sum(self.high, self.low),
             Some(_) => {
                 let mut rest = self.to_wide_sum();
-                let first = rest.round_scaled(0);
+                let first = rest.scale_and_round_to_f64(0);
                 let special = if first.is_nan() {
                     Some(form::NAN)
                 } else if rest.plus_inf {
@@ -439,7 +444,7 @@ impl ExactSum {
                 let mut second = 0.0;
                 if first.is_finite() {
                     rest.add(-first);
-                    second = rest.round_scaled(0);
+                    second = rest.scale_and_round_to_f64(0);
                     rest.add(-second);
                 }
                 if !first.is_finite() || rest.limbs.iter().any(|l| *l != 0) {
@@ -621,12 +626,12 @@ mod tests {
                 let bytes = bytes_of(&sum_of(&values[from..cut]));
                 let part = ExactSum::read(&mut Reader::new(&bytes)).unwrap();
                 merged.merge(&part);
-                column.merge_at(0, &part);
+                column.add_exact_sum_at_step(0, &part);
                 from = cut;
             }
 
             prop_assert_eq!(bytes_of(&merged), expected.clone());
-            prop_assert_eq!(bytes_of(&column.exact_sum_at(0)), expected);
+            prop_assert_eq!(bytes_of(&column.exact_sum_at_step(0)), expected);
             for sum in [merged.rounded_sum(), column.rounded_sum(0)] {
                 prop_assert!(sum.to_bits() == whole.to_bits() || (sum.is_nan() && whole.is_nan()));
             }

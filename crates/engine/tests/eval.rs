@@ -11,16 +11,18 @@ use model::seam::fake::MemorySource;
 use model::seam::{QueryBudget, QueryLimits};
 use model::{Histogram, StepGrid, TenantId};
 use promql::series::SeriesValue;
-use promql::{ParseOptions, parse, parse_series};
+use promql::{ParseOptions, parse, parse_series_description};
 use proptest::prelude::*;
 
 /// Loads series in the notation of PromQL test scripts, with one sample per minute.
 fn load_series(lines: &[&str]) -> MemorySource {
     let mut source = MemorySource::new();
     for line in lines {
-        let series = parse_series(line, &ParseOptions::ALL).unwrap();
+        let series = parse_series_description(line, &ParseOptions::ALL).unwrap();
         let values = series
-            .expand_values(&mut |a, b, s| Ok(engine::histograms::add_or_subtract(a, b, s).unwrap()))
+            .expand_series_notation(&mut |a, b, s| {
+                Ok(engine::histograms::add_or_subtract_histograms(a, b, s).unwrap())
+            })
             .unwrap();
         for (minute, value) in values.into_iter().enumerate() {
             let time = minute as i64 * 60_000;
@@ -38,7 +40,7 @@ fn load_series(lines: &[&str]) -> MemorySource {
 
 fn eval_context(grid: StepGrid, is_instant: bool) -> EvalContext {
     EvalContext {
-        end_ms: grid.end(),
+        end_ms: grid.last_step_time(),
         is_instant,
         ..EvalContext::for_instant_query(TenantId::anonymous(), grid.start, QueryBudget::unlimited())
     }
@@ -93,7 +95,7 @@ fn run_query(
 /// Asserts the result or error of an instant query at minute `minutes`. Metric names are dropped
 /// immediately rather than delayed, which is Prometheus's default.
 fn assert_instant_query(lines: &[&str], minutes: i64, query: &str, expected: &str) {
-    let grid = StepGrid::instant(minutes * 60_000);
+    let grid = StepGrid::for_instant_query(minutes * 60_000);
     let actual = match run_query(&load_series(lines), query, grid, &eval_context(grid, true)) {
         Ok(value) => format_value(&value),
         Err(error) => format!("error: {error}\n"),
@@ -139,7 +141,7 @@ fn immediate_name_removal_fails_if_samples_collide() {
 
 #[test]
 fn delayed_name_removal_keeps_names_readable_until_the_end() {
-    let grid = StepGrid::instant(300_000);
+    let grid = StepGrid::for_instant_query(300_000);
     let ctx = EvalContext {
         features: Features { delayed_name_removal: true, ..Features::default() },
         ..eval_context(grid, true)
@@ -174,7 +176,7 @@ fn queries_return_each_result_type() {
     assert_instant_query(TWO_NAMES, 3, "scalar(b)", "NaN");
     assert_instant_query(TWO_NAMES, 3, "absent(nothing{x=\"1\", y=~\"2\"})", "{\"x\": \"1\"} 1");
 
-    let range = StepGrid::range(0, 60_000, 60_000);
+    let range = StepGrid::for_range_query(0, 60_000, 60_000);
     let error = run_query(&load_series(TWO_NAMES), "a[5m]", range, &eval_context(range, false)).unwrap_err();
     assert!(matches!(error, EvalError::Invalid(_)), "{error}");
 }
@@ -187,7 +189,7 @@ fn series_that_differ_only_in_type_are_merged() {
     let overlapping =
         ["a_total 1 2 3 4", r#"a_total{__type__="counter"} 5 6 7 8"#, r#"a_total{x="1"} 1 2 3 4"#];
     let consecutive = ["a_total 1 2 3 4", r#"a_total{__type__="counter"} _ _ _ _ _ _ 5 6 7 8"#];
-    let grid = StepGrid::instant(180_000);
+    let grid = StepGrid::for_instant_query(180_000);
 
     for type_and_unit_labels in [false, true] {
         let ctx = EvalContext {
@@ -201,7 +203,7 @@ fn series_that_differ_only_in_type_are_merged() {
             assert_eq!(error.to_string(), "vector cannot contain metrics with the same labelset", "{query}");
         }
 
-        let range = StepGrid::range(0, 600_000, 60_000);
+        let range = StepGrid::for_range_query(0, 600_000, 60_000);
         let ctx = EvalContext { features: ctx.features, ..eval_context(range, false) };
         let merged =
             run_query(&load_series(&consecutive), "count(increase(a_total[2m]))", range, &ctx).unwrap();
@@ -212,15 +214,19 @@ fn series_that_differ_only_in_type_are_merged() {
 #[test]
 fn queries_stop_on_memory_limit_step_limit_or_cancellation() {
     let source = load_series(TWO_NAMES);
-    let grid = StepGrid::range(0, 600_000, 1000);
+    let grid = StepGrid::for_range_query(0, 600_000, 1000);
     let small = EvalContext { budget: QueryBudget::new(1000), ..eval_context(grid, false) };
     let error = run_query(&source, "a + on (x) group_left () a", grid, &small).unwrap_err();
     assert!(matches!(&error, EvalError::Source(f) if f.code == model::Code::TooMany), "{error}");
 
     let too_many_steps = "count_over_time(a[100y:1ms])";
-    let error =
-        run_query(&source, too_many_steps, StepGrid::instant(0), &eval_context(StepGrid::instant(0), true))
-            .unwrap_err();
+    let error = run_query(
+        &source,
+        too_many_steps,
+        StepGrid::for_instant_query(0),
+        &eval_context(StepGrid::for_instant_query(0), true),
+    )
+    .unwrap_err();
     assert!(error.to_string().contains("steps, the limit is"), "{error}");
 
     let ctx = eval_context(grid, false);
@@ -235,10 +241,11 @@ fn queries_stop_on_memory_limit_step_limit_or_cancellation() {
 
 #[test]
 fn work_on_one_series_or_group_can_be_cancelled_midway() {
-    thread_local!(static BUDGET: Arc<QueryBudget> = QueryBudget::new_cooperative(QueryLimits::from_memory_limit(0), None, cancel_on_multi_series_work));
-    // Cancels the query from inside the loop over one series or group: in these queries, only that
-    // loop reports the work of two or more series at once.
-    fn cancel_on_multi_series_work(series: usize) {
+    thread_local!(static BUDGET: Arc<QueryBudget> = QueryBudget::new_with_yield_hook(QueryLimits::from_memory_limit(0), None, cancel_query_if_multiple_series));
+    // Cancels the query from inside the loop over one series or aggregation group. In these
+    // queries, only that loop reports two or more series' worth of work to the query budget at
+    // once.
+    fn cancel_query_if_multiple_series(series: usize) {
         if series > 1 {
             BUDGET.with(|budget| budget.cancel());
         }
@@ -259,7 +266,7 @@ fn work_on_one_series_or_group_can_be_cancelled_midway() {
         // cancelled.
         let query_thread = std::thread::spawn(move || {
             let source = load_series(&["a 9.5-0.1x20", "h {{sum:1 count:1}}x20"]);
-            let grid = StepGrid::range(600_000, 1_200_000, 1000);
+            let grid = StepGrid::for_range_query(600_000, 1_200_000, 1000);
             let ctx = EvalContext { budget: BUDGET.with(Arc::clone), ..eval_context(grid, false) };
             run_query(&source, text, grid, &ctx).err()
         });
@@ -336,7 +343,7 @@ fn arbitrary_series() -> impl Strategy<Value = Vec<Vec<(u8, i64, f64)>>> {
     prop::collection::vec(prop::collection::vec(sample, 0..25), 1..5)
 }
 
-fn source_from_generated_series(series: &[Vec<(u8, i64, f64)>]) -> MemorySource {
+fn load_generated_series(series: &[Vec<(u8, i64, f64)>]) -> MemorySource {
     let mut source = MemorySource::new();
     for (index, samples) in series.iter().enumerate() {
         let group = if index % 2 == 0 { "1" } else { "+Inf" };
@@ -395,14 +402,14 @@ proptest! {
         step in 1i64..200,
         delayed in any::<bool>(),
     ) {
-        let source = source_from_generated_series(&series);
+        let source = load_generated_series(&series);
         let grid = StepGrid { start: start * 1000, step: step * 1000, count: 8 };
         let features = Features { delayed_name_removal: delayed, ..Features::default() };
         let ctx = EvalContext { features, ..eval_context(grid, false) };
 
         let range = run_query(&source, query, grid, &ctx);
         let steps: Vec<_> = (0..grid.count).map(|index| {
-            let grid = StepGrid::instant(grid.time_at(index));
+            let grid = StepGrid::for_instant_query(grid.time_at_step(index));
             let ctx = EvalContext { features, ..eval_context(grid, true) };
             run_query(&source, query, grid, &ctx)
         }).collect();
@@ -411,7 +418,7 @@ proptest! {
             Err(error) => prop_assert!(steps.iter().any(Result::is_err), "{query}: {error}"),
             Ok(value) => {
                 for (index, result) in steps.into_iter().enumerate() {
-                    let time = grid.time_at(index);
+                    let time = grid.time_at_step(index);
                     let instant = samples_at_time(result, time);
                     prop_assert_eq!(samples_at_time(Ok(value.clone()), time), instant, "{} at {}", query, time);
                 }

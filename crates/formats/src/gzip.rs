@@ -17,7 +17,7 @@ const STEP_BYTES: usize = 64 << 10;
 pub fn decompress(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
     let out_of_memory_error = |_| DecodeError::Gzip("out of memory for the body".into());
     let declared = declared_uncompressed_length(body).map_or(0, |length| length as usize);
-    crate::check_limit("decompressed body in bytes", declared, limit)?;
+    crate::fail_if_over_decode_limit("decompressed body in bytes", declared, limit)?;
 
     let mut decoder = MultiGzDecoder::new(body);
     let mut out = Vec::new();
@@ -33,7 +33,7 @@ pub fn decompress(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
         out.try_reserve(step).map_err(out_of_memory_error)?;
         let read = decoder.by_ref().take(step as u64).read_to_end(&mut out);
         read.map_err(|error| DecodeError::Gzip(error.to_string()))?;
-        crate::check_limit("decompressed body in bytes", out.len(), limit)?;
+        crate::fail_if_over_decode_limit("decompressed body in bytes", out.len(), limit)?;
         if out.len() == previous_len {
             return Ok(out);
         }

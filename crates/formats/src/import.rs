@@ -27,9 +27,9 @@ use model::seam::{BatchSeries, SeriesData, WriteBatch};
 use model::{Histogram, Labels, STALE_NAN_BITS, Sample, TimeRange};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub use compare::{Comparison, LOOKBACK_MS, compare_with_stored, remove_stored_samples};
+pub use compare::{Comparison, LOOKBACK_MS, compare_with_stored_samples, remove_stored_samples};
 pub use counters::{CounterSample, counter_resets, counter_samples};
-pub use replicas::{fill_gaps, fill_gaps_without_reset_check, merge_overlapping_series};
+pub use replicas::{fill_gaps_from_other_replica, fill_gaps_without_reset_check, merge_overlapping_series};
 
 use crate::limits::DecodedSize;
 use crate::remote_read::write_histogram_fields;
@@ -57,10 +57,13 @@ pub fn estimate_memory_bytes(data: &SeriesData) -> usize {
 }
 
 /// Returns the samples of `data` at `positions`, which must be ascending.
-pub fn select_samples(data: &SeriesData, positions: impl IntoIterator<Item = usize>) -> SeriesData {
+pub fn copy_samples_at_positions(
+    data: &SeriesData,
+    positions: impl IntoIterator<Item = usize>,
+) -> SeriesData {
     let mut out = SeriesData { labels: data.labels.clone(), ..SeriesData::default() };
     for position in positions {
-        if let Some(histogram) = histogram_at(data, position) {
+        if let Some(histogram) = histogram_at_sample_position(data, position) {
             out.histograms.push((out.timestamps.len() as u32, Arc::clone(histogram)));
         }
         out.timestamps.push(data.timestamps[position]);
@@ -71,26 +74,27 @@ pub fn select_samples(data: &SeriesData, positions: impl IntoIterator<Item = usi
 }
 
 /// Returns the positions of the samples of `data` in `range`.
-pub fn positions_in_range(data: &SeriesData, range: TimeRange) -> Range<usize> {
+pub fn sample_positions_in_time_range(data: &SeriesData, range: TimeRange) -> Range<usize> {
     let first = data.timestamps.partition_point(|timestamp| *timestamp <= range.after);
     first..data.timestamps.partition_point(|timestamp| *timestamp <= range.until).max(first)
 }
 
 /// Returns whether the sample of `data` at index `position` is a staleness marker.
 pub fn is_stale_at(data: &SeriesData, position: usize) -> bool {
-    histogram_at(data, position)
+    histogram_at_sample_position(data, position)
         .map_or_else(|| data.values[position].to_bits() == STALE_NAN_BITS, |histogram| histogram.is_stale())
 }
 
 /// Appends the samples of `data` in `range` to `batch`, if there are any.
-pub fn push_to_batch(batch: &mut WriteBatch, data: &SeriesData, range: TimeRange) {
-    let positions = positions_in_range(data, range);
+pub fn append_samples_to_write_batch(batch: &mut WriteBatch, data: &SeriesData, range: TimeRange) {
+    let positions = sample_positions_in_time_range(data, range);
     if positions.is_empty() {
         return;
     }
 
-    let floats = positions.clone().filter(|position| histogram_at(data, *position).is_none());
-    let histograms = positions.filter_map(|position| Some((position, histogram_at(data, position)?)));
+    let floats = positions.clone().filter(|position| histogram_at_sample_position(data, *position).is_none());
+    let histograms =
+        positions.filter_map(|position| Some((position, histogram_at_sample_position(data, position)?)));
 
     let has_starts =
         !data.starts.is_empty() || !batch.starts.is_empty() || !batch.histogram_starts.is_empty();
@@ -135,7 +139,7 @@ pub fn samples_from_batch(batch: &WriteBatch, series: &BatchSeries, range: TimeR
 }
 
 #[inline]
-fn histogram_at(data: &SeriesData, position: usize) -> Option<&Arc<Histogram>> {
+fn histogram_at_sample_position(data: &SeriesData, position: usize) -> Option<&Arc<Histogram>> {
     if data.histograms.is_empty() {
         return None;
     }
@@ -143,12 +147,12 @@ fn histogram_at(data: &SeriesData, position: usize) -> Option<&Arc<Histogram>> {
     Some(&data.histograms[found].1)
 }
 
-/// Returns a key for a sample's value that is the same in the source and in storage: the bits of a
-/// float, or the hash of a histogram. The key ignores counter reset hints, which storage derives,
+/// Returns a fingerprint of a sample's value that is the same before and after the import: the bits
+/// of a float, or the hash of a histogram. It ignores counter reset hints, which storage derives,
 /// and whether a staleness marker is a histogram.
 #[inline]
-fn value_fingerprint(data: &SeriesData, position: usize) -> u64 {
-    match histogram_at(data, position) {
+fn sample_value_fingerprint(data: &SeriesData, position: usize) -> u64 {
+    match histogram_at_sample_position(data, position) {
         None => data.values[position].to_bits(),
         Some(histogram) if histogram.is_stale() => STALE_NAN_BITS,
         Some(histogram) => {
@@ -180,13 +184,13 @@ impl Digest {
     /// Computes the digest of the samples of `data` in `range`.
     pub fn from_samples(data: &SeriesData, range: TimeRange) -> Self {
         let seed = xxh3_64(data.labels.as_bytes());
-        let positions = positions_in_range(data, range);
+        let positions = sample_positions_in_time_range(data, range);
         let mut digest = Self { samples: positions.len() as u64, checksum: 0 };
 
         for position in positions {
             let words = [
                 data.timestamps[position] as u64,
-                value_fingerprint(data, position),
+                sample_value_fingerprint(data, position),
                 start_timestamp_at(data, position) as u64,
             ];
             let hash = xxh3_64_with_seed(words.map(u64::to_le_bytes).as_flattened(), seed);
@@ -240,7 +244,7 @@ pub fn decode(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, Decode
     while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
-                size.add_bytes(size_of::<Series>())?;
+                size.count_decoded_bytes(size_of::<Series>())?;
                 series.push(decode_series(wire.read_message("series")?, &mut size)?);
             }
             // Reject unknown fields, so that samples in a field added by a later version are not
@@ -258,9 +262,9 @@ fn decode_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Ser
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
                 let bytes = &wire.buf[wire.read_byte_range()?];
-                size.add_bytes(bytes.len())?;
-                data.labels =
-                    Labels::from_canonical(bytes).map_err(|_| wire.error_at_position("invalid labels"))?;
+                size.count_decoded_bytes(bytes.len())?;
+                data.labels = Labels::from_canonical_bytes(bytes)
+                    .map_err(|_| wire.error_at_position("invalid labels"))?;
             }
             (2, Kind::Varint) => range.after = crate::wire::decode_zigzag(wire.read_varint()?),
             (3, Kind::Varint) => range.until = crate::wire::decode_zigzag(wire.read_varint()?),
@@ -269,13 +273,13 @@ fn decode_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Ser
                 wire.try_read_varints(kind, |delta| {
                     let previous = column.last().copied().unwrap_or(0);
                     column.push(previous.wrapping_add(crate::wire::decode_zigzag(delta)));
-                    size.add_bytes(8)
+                    size.count_decoded_bytes(8)
                 })?;
             }
             (5, kind) => {
                 let previous_len = data.values.len();
                 wire.read_doubles(kind, &mut data.values, "values", 0)?;
-                size.add_bytes(8 * (data.values.len() - previous_len))?;
+                size.count_decoded_bytes(8 * (data.values.len() - previous_len))?;
             }
             (7, Kind::Bytes) => {
                 let (histogram, position, _) = histogram::decode(wire.read_message("series.histograms")?)?;
@@ -290,7 +294,7 @@ fn decode_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Ser
     let is_consistent = data.values.len() == count
         && (data.starts.is_empty() || data.starts.len() == count)
         && data.timestamps.is_sorted_by(|a, b| a < b)
-        && positions_in_range(&data, range).len() == count
+        && sample_positions_in_time_range(&data, range).len() == count
         && data.histograms.is_sorted_by(|a, b| a.0 < b.0)
         && data.histograms.last().is_none_or(|(position, _)| (*position as usize) < count);
     if !is_consistent {

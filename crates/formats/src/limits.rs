@@ -49,7 +49,7 @@ impl DecodedSize {
     }
 
     #[inline]
-    pub(crate) fn add_bytes(&mut self, bytes: usize) -> Result<(), DecodeError> {
+    pub(crate) fn count_decoded_bytes(&mut self, bytes: usize) -> Result<(), DecodeError> {
         self.bytes += bytes;
         if self.bytes > self.limit { Err(DecodeError::Expansion { limit: self.limit }) } else { Ok(()) }
     }
@@ -58,14 +58,16 @@ impl DecodedSize {
         let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
         let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
         let bounds = histogram.custom_values.as_ref().map_or(0, |bounds| bounds.len());
-        self.add_bytes(Self::SAMPLE_BYTES + size_of::<Histogram>() + 8 * (spans + buckets + bounds))
+        self.count_decoded_bytes(Self::SAMPLE_BYTES + size_of::<Histogram>() + 8 * (spans + buckets + bounds))
     }
 
     pub(crate) fn add_exemplar(&mut self, exemplar: &Exemplar) -> Result<(), DecodeError> {
-        self.add_bytes(size_of::<Exemplar>() + exemplar.labels.as_bytes().len())
+        self.count_decoded_bytes(size_of::<Exemplar>() + exemplar.labels.as_bytes().len())
     }
 
-    pub(crate) fn add_metadata(&mut self, item: &MetricMetadata) -> Result<(), DecodeError> {
-        self.add_bytes(size_of::<MetricMetadata>() + item.family.len() + item.help.len() + item.unit.len())
+    pub(crate) fn count_metadata_bytes(&mut self, item: &MetricMetadata) -> Result<(), DecodeError> {
+        self.count_decoded_bytes(
+            size_of::<MetricMetadata>() + item.family.len() + item.help.len() + item.unit.len(),
+        )
     }
 }

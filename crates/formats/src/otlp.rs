@@ -86,7 +86,7 @@ impl Strategy {
     }
 
     /// Returns whether the unit and the type are appended to metric names.
-    pub fn adds_suffixes(self) -> bool {
+    pub fn adds_unit_and_type_suffixes(self) -> bool {
         matches!(self, Self::UnderscoreEscapingWithSuffixes | Self::NoUTF8EscapingWithSuffixes)
     }
 }
@@ -101,7 +101,7 @@ pub enum PromotedAttributes {
 }
 
 impl PromotedAttributes {
-    fn includes_attribute(&self, name: &str) -> bool {
+    fn is_attribute_promoted(&self, name: &str) -> bool {
         match self {
             Self::Only(names) => names.contains(name),
             Self::AllExcept(names) => !names.contains(name),
@@ -180,7 +180,8 @@ pub struct Context {
 /// The result of translating an OTLP request.
 #[derive(Debug)]
 pub struct TranslatedRequest {
-    /// All metadata, and the series of the translated points that are not in `deltas`.
+    /// All metric metadata, and the series translated from OTLP data points, except those in
+    /// `deltas`.
     pub batch: WriteBatch,
     /// The series of the data points with delta temporality, which must still be added to running
     /// totals.
@@ -207,7 +208,7 @@ pub fn translate_otlp_request(
     context: &Context,
     settings: &Settings,
 ) -> Result<TranslatedRequest, DecodeError> {
-    crate::check_limit("body in bytes", body.len(), i32::MAX as usize)?;
+    crate::fail_if_over_decode_limit("body in bytes", body.len(), i32::MAX as usize)?;
     let message = match encoding {
         OtlpEncoding::Protobuf => Cow::Borrowed(body),
         OtlpEncoding::Json => Cow::Owned(json::transcode_to_protobuf(body)?),

@@ -17,7 +17,7 @@ pub fn decompress(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
     }
 
     let length = snap::raw::decompress_len(body).map_err(to_decode_error)?;
-    crate::check_limit("decompressed body in bytes", length, limit)?;
+    crate::fail_if_over_decode_limit("decompressed body in bytes", length, limit)?;
     if length > body.len().saturating_mul(MAX_EXPANSION) {
         return Err(DecodeError::Snappy(format!(
             "block of {} bytes declares {length} bytes, more than it can hold",

@@ -51,7 +51,8 @@ pub enum BlockError {
     Meta(String),
 }
 
-/// A description of corruption in a record. The caller adds the offset.
+/// A description of the corruption in a record of a TSDB block file. The caller adds the byte
+/// offset.
 type Problem = &'static str;
 
 fn corruption_error_at(offset: u64) -> impl Fn(Problem) -> BlockError {

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 pub(crate) use model::varint::{push as put_varint, unzigzag as decode_zigzag};
 
-use crate::{DecodeError, check_limit};
+use crate::{DecodeError, fail_if_over_decode_limit};
 
 /// The protobuf wire type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -228,7 +228,7 @@ impl<'a> WireReader<'a> {
     ) -> Result<(), DecodeError> {
         match kind {
             Kind::Fixed64 => {
-                check_limit(limit_name, out.len() + 1, limit)?;
+                fail_if_over_decode_limit(limit_name, out.len() + 1, limit)?;
                 out.push(self.read_double()?);
             }
             Kind::Bytes => {
@@ -236,7 +236,7 @@ impl<'a> WireReader<'a> {
                 if range.len() % 8 != 0 {
                     return Err(self.error_at_position("truncated packed doubles"));
                 }
-                check_limit(limit_name, out.len() + range.len() / 8, limit)?;
+                fail_if_over_decode_limit(limit_name, out.len() + range.len() / 8, limit)?;
                 let values = self.buf[range].chunks_exact(8);
                 out.extend(values.filter_map(|b| b.try_into().ok()).map(f64::from_le_bytes));
             }

@@ -18,7 +18,7 @@ fn series_with_value_one_at(seconds: impl IntoIterator<Item = i64>) -> SeriesDat
     SeriesData { values: vec![1.0; timestamps.len()], timestamps, ..SeriesData::default() }
 }
 
-fn series_over_all_time(data: SeriesData) -> Series {
+fn series_with_unbounded_range(data: SeriesData) -> Series {
     Series { range: TimeRange::ALL, data }
 }
 
@@ -51,7 +51,7 @@ proptest! {
         let decoded = series[0].decode_samples(MAX_DECODED_CHUNK, TimeRange::ALL).unwrap();
         prop_assert_eq!((length, digest_of_all_samples(&decoded)), (frame.len(), digest_of_all_samples(&data)));
 
-        let request = snappy::compress(&import::encode(&[series_over_all_time(decoded)])).unwrap();
+        let request = snappy::compress(&import::encode(&[series_with_unbounded_range(decoded)])).unwrap();
         let received = import::decode(&snappy::decompress(&request, 0).unwrap(), &RequestLimits::default()).unwrap();
         prop_assert_eq!(digest_of_all_samples(&received[0].data), digest_of_all_samples(&data));
     }
@@ -62,14 +62,14 @@ fn unknown_encodings_and_invalid_requests_are_errors() {
     let unknown = decode_chunk(255, &[], 0, &|_| true, &mut SeriesData::default());
     assert_eq!(unknown.unwrap_err().to_string(), "chunk encoding 255 is not supported");
     for invalid in [
-        series_over_all_time(series_with_value_one_at([2, 1])),
-        series_over_all_time(SeriesData { values: Vec::new(), ..series_with_value_one_at([1]) }),
-        series_over_all_time(SeriesData { starts: vec![1], ..series_with_value_one_at([1, 2]) }),
-        series_over_all_time(SeriesData {
+        series_with_unbounded_range(series_with_value_one_at([2, 1])),
+        series_with_unbounded_range(SeriesData { values: Vec::new(), ..series_with_value_one_at([1]) }),
+        series_with_unbounded_range(SeriesData { starts: vec![1], ..series_with_value_one_at([1, 2]) }),
+        series_with_unbounded_range(SeriesData {
             histograms: vec![(1, Arc::default())],
             ..series_with_value_one_at([1])
         }),
-        Series { range: TimeRange::closed(0, 999), data: series_with_value_one_at([1]) },
+        Series { range: TimeRange::from_inclusive_bounds(0, 999), data: series_with_value_one_at([1]) },
     ] {
         assert!(import::decode(&import::encode(&[invalid]), &RequestLimits::default()).is_err());
     }
@@ -110,7 +110,7 @@ fn digest_covers_everything_except_the_reset_hint() {
 #[test]
 fn import_skips_only_samples_already_stored_or_covered_by_regular_scrapes() {
     let remaining = |stored: SeriesData| {
-        let mut series = series_over_all_time(series_with_value_one_at((0..1000).step_by(100)));
+        let mut series = series_with_unbounded_range(series_with_value_one_at((0..1000).step_by(100)));
         import::remove_stored_samples(&mut series, &stored);
         series.data.timestamps.iter().map(|timestamp| timestamp / 100_000).collect::<Vec<_>>()
     };
@@ -130,24 +130,24 @@ fn import_skips_only_samples_already_stored_or_covered_by_regular_scrapes() {
 
 #[test]
 fn staleness_marker_dropped_by_storage_is_not_reported_as_missing() {
-    let series = series_over_all_time(SeriesData {
+    let series = series_with_unbounded_range(SeriesData {
         values: vec![1.0, stale_nan()],
         ..series_with_value_one_at([0, 15])
     });
     let identical = Comparison { identical: 1, ..Comparison::default() };
     assert_eq!(
-        import::compare_with_stored(&series, &series_with_value_one_at([0, 315])),
+        import::compare_with_stored_samples(&series, &series_with_value_one_at([0, 315])),
         Comparison { covered: 1, first_other: Some(315_000), ..identical }
     );
     assert_eq!(
-        import::compare_with_stored(&series, &series_with_value_one_at([0, 316])),
+        import::compare_with_stored_samples(&series, &series_with_value_one_at([0, 316])),
         Comparison { missing: 1, first_missing: Some(15_000), ..identical }
     );
 }
 
 #[test]
 fn import_skips_samples_covered_by_a_replica_with_a_long_scrape_interval() {
-    let mut series = series_over_all_time(series_with_value_one_at((0..3000).step_by(600)));
+    let mut series = series_with_unbounded_range(series_with_value_one_at((0..3000).step_by(600)));
     import::remove_stored_samples(&mut series, &series_with_value_one_at([1400, 2000, 2600]));
     assert_eq!(series.data.timestamps, [0, 600_000]);
 }
@@ -164,11 +164,11 @@ proptest! {
         let mut flaky = replica(0);
         outages.iter().for_each(|step| flaky.values[*step as usize] = stale_nan());
         let is_stored = |step: &i64| !outages.contains(step) || has_markers && !outages.contains(&(step - 1));
-        let flaky = import::select_samples(&flaky, (0..60).filter(is_stored).map(|step| step as usize));
+        let flaky = import::copy_samples_at_positions(&flaky, (0..60).filter(is_stored).map(|step| step as usize));
 
-        let merged = import::fill_gaps(&flaky, &replica(offsets.0));
+        let merged = import::fill_gaps_from_other_replica(&flaky, &replica(offsets.0));
         prop_assert_eq!(&merged.values, &[1.0; 60]);
-        prop_assert_eq!(import::fill_gaps(&merged, &replica(offsets.1)).timestamps, merged.timestamps);
+        prop_assert_eq!(import::fill_gaps_from_other_replica(&merged, &replica(offsets.1)).timestamps, merged.timestamps);
     }
 }
 
@@ -180,14 +180,14 @@ fn series_that_ends_on_both_replicas_keeps_one_staleness_marker() {
     };
     let preferred = ending([0, 30, 60]);
     assert_eq!(
-        digest_of_all_samples(&import::fill_gaps(&preferred, &ending([11, 41, 71]))),
+        digest_of_all_samples(&import::fill_gaps_from_other_replica(&preferred, &ending([11, 41, 71]))),
         digest_of_all_samples(&preferred)
     );
 }
 
 #[test]
 fn replicas_of_the_same_writes_merge_to_their_union() {
-    let merged = import::fill_gaps(
+    let merged = import::fill_gaps_from_other_replica(
         &series_with_value_one_at([0, 100, 200]),
         &series_with_value_one_at([0, 100, 200, 210]),
     );

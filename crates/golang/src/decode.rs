@@ -31,7 +31,7 @@ impl Decoder {
     }
 
     /// Records that `node` does not have the Go type `expected`.
-    pub fn record_mismatch(&mut self, node: &Node, expected: &str) {
+    pub fn record_type_mismatch(&mut self, node: &Node, expected: &str) {
         self.mismatches.push(format!(
             "line {}: cannot unmarshal {} into {expected}",
             node.line,
@@ -40,7 +40,7 @@ impl Decoder {
     }
 
     /// Records an error about a YAML node that has the right type but an invalid value.
-    pub fn record_error(&mut self, node: &Node, message: impl std::fmt::Display) {
+    pub fn record_invalid_value(&mut self, node: &Node, message: impl std::fmt::Display) {
         self.errors.push(format!("{}:{}: {message}", node.line, node.column));
     }
 
@@ -51,7 +51,7 @@ impl Decoder {
             Kind::Map(pairs) => pairs,
             Kind::Null => &[],
             _ => {
-                self.record_mismatch(node, expected);
+                self.record_type_mismatch(node, expected);
                 &[]
             }
         }
@@ -64,7 +64,7 @@ impl Decoder {
             Kind::List(items) => items,
             Kind::Null => &[],
             _ => {
-                self.record_mismatch(node, expected);
+                self.record_type_mismatch(node, expected);
                 &[]
             }
         }
@@ -81,7 +81,7 @@ impl Decoder {
     /// Decodes a YAML node as a string. Null becomes the empty string.
     pub fn decode_string(&mut self, node: &Node) -> String {
         if node.scalar_text().is_none() {
-            self.record_mismatch(node, "string");
+            self.record_type_mismatch(node, "string");
         }
         node.scalar_text().unwrap_or_default().to_owned()
     }
@@ -106,11 +106,11 @@ impl Decoder {
             return 0;
         }
         let Some(text) = node.scalar_text() else {
-            self.record_mismatch(node, "string");
+            self.record_type_mismatch(node, "string");
             return 0;
         };
         parse_duration(text).unwrap_or_else(|error| {
-            self.record_error(node, error);
+            self.record_invalid_value(node, error);
             0
         })
     }
@@ -123,7 +123,7 @@ impl Decoder {
             _ => node.as_integer(),
         };
         if nanos.is_none() {
-            self.record_mismatch(node, "time.Duration");
+            self.record_type_mismatch(node, "time.Duration");
         }
         nanos.unwrap_or(0) / 1_000_000
     }
@@ -136,7 +136,7 @@ impl Decoder {
             Kind::Text(text) if matches!(text.as_str(), "yes" | "on" | "Yes" | "On") => true,
             Kind::Text(text) if matches!(text.as_str(), "no" | "off" | "No" | "Off") => false,
             _ => {
-                self.record_mismatch(node, "bool");
+                self.record_type_mismatch(node, "bool");
                 false
             }
         }
@@ -146,7 +146,7 @@ impl Decoder {
     pub fn decode_int(&mut self, node: &Node) -> i64 {
         let number = node.as_integer();
         if number.is_none() && node.kind != Kind::Null {
-            self.record_mismatch(node, "int");
+            self.record_type_mismatch(node, "int");
         }
         number.unwrap_or(0)
     }

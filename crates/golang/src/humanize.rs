@@ -53,7 +53,7 @@ const SMALL_PREFIXES: [&str; 8] = ["m", "u", "n", "p", "f", "a", "z", "y"];
 /// Scales `value` and returns it with the matching unit prefix, such as `k` or `m`. If `unit` is
 /// above 1, divides by `unit` until the value is below it; otherwise multiplies by 1000 until the
 /// value is at least 1.
-fn scale_to_prefix(mut value: f64, unit: f64, prefixes: &[&'static str]) -> (f64, &'static str) {
+fn scale_to_unit_prefix(mut value: f64, unit: f64, prefixes: &[&'static str]) -> (f64, &'static str) {
     let mut prefix = "";
     for next in prefixes {
         let done = if unit > 1.0 { value.abs() < unit } else { value.abs() >= 1.0 };
@@ -72,9 +72,9 @@ pub fn humanize(value: f64) -> String {
         return format_four_significant_digits(value);
     }
     let (value, prefix) = if value.abs() >= 1.0 {
-        scale_to_prefix(value, 1000.0, &LARGE_PREFIXES)
+        scale_to_unit_prefix(value, 1000.0, &LARGE_PREFIXES)
     } else {
-        scale_to_prefix(value, 0.001, &SMALL_PREFIXES)
+        scale_to_unit_prefix(value, 0.001, &SMALL_PREFIXES)
     };
     format!("{}{prefix}", format_four_significant_digits(value))
 }
@@ -84,7 +84,7 @@ pub fn humanize_1024(value: f64) -> String {
     if value.abs() <= 1.0 || !value.is_finite() {
         return format_four_significant_digits(value);
     }
-    let (value, prefix) = scale_to_prefix(value, 1024.0, &BINARY_PREFIXES);
+    let (value, prefix) = scale_to_unit_prefix(value, 1024.0, &BINARY_PREFIXES);
     format!("{}{prefix}", format_four_significant_digits(value))
 }
 
@@ -99,8 +99,11 @@ pub fn humanize_duration(seconds: f64) -> String {
         return format_four_significant_digits(seconds);
     }
     if seconds == 0.0 || seconds.abs() < 1.0 {
-        let (value, prefix) =
-            if seconds == 0.0 { (seconds, "") } else { scale_to_prefix(seconds, 0.001, &SMALL_PREFIXES) };
+        let (value, prefix) = if seconds == 0.0 {
+            (seconds, "")
+        } else {
+            scale_to_unit_prefix(seconds, 0.001, &SMALL_PREFIXES)
+        };
         return format!("{}{prefix}s", format_four_significant_digits(value));
     }
 

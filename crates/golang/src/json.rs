@@ -12,11 +12,11 @@ use crate::value::Value;
 /// Encodes a value as JSON. Fails for NaN and infinities, and if the output would exceed 8 MiB.
 pub fn to_json(value: &Value) -> Result<String, String> {
     let mut out = String::new();
-    push_json(&mut out, value)?;
+    append_value_as_json(&mut out, value)?;
     Ok(out)
 }
 
-fn push_json(out: &mut String, value: &Value) -> Result<(), String> {
+fn append_value_as_json(out: &mut String, value: &Value) -> Result<(), String> {
     if out.len() > MAX_OUTPUT_BYTES {
         return Err(format!("json: longer than {MAX_OUTPUT_BYTES} bytes"));
     }
@@ -51,7 +51,7 @@ fn push_json(out: &mut String, value: &Value) -> Result<(), String> {
                 if index > 0 {
                     out.push(',');
                 }
-                push_json(out, item)?;
+                append_value_as_json(out, item)?;
             }
             out.push(']');
         }
@@ -74,7 +74,7 @@ fn push_json_object<'a>(
         }
         push_json_string(out, key);
         out.push(':');
-        push_json(out, value)?;
+        append_value_as_json(out, value)?;
     }
     out.push('}');
     Ok(())
@@ -108,7 +108,7 @@ mod tests {
         let list = Value::any_list(vec![
             Value::Float(1.0),
             Value::Float(1e21),
-            Value::text("<a&\"\n\u{1}>"),
+            Value::new_text("<a&\"\n\u{1}>"),
             Value::Nil,
         ]);
         assert_eq!(to_json(&list).unwrap(), r#"[1,1e+21,"\u003ca\u0026\"\n\u0001\u003e",null]"#);

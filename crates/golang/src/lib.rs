@@ -31,6 +31,6 @@ pub use strings::{base64_url_decode, query_unescape, to_lower, to_upper};
 pub use template::{
     Budget, Functions, Limits, Mode, Param, Signature, TemplateError, Templates, check_template,
 };
-pub use time::{Location, Time, format_go_duration, parse_go_duration, zone_exists};
+pub use time::{Location, Time, format_go_duration, parse_go_duration, time_zone_exists};
 pub use title::to_title_case;
 pub use value::{Field, Kind, List, MAX_NESTING, Map, Markup, Method, STRING_MAP, STRINGS, Struct, Value};

@@ -17,7 +17,7 @@ const MAX_WIDTH: usize = 1_000_000;
 /// Formats a value as a template prints it: `%v`, after following a pointer.
 pub fn format_value(value: &Value) -> String {
     let mut out = String::new();
-    value::push_value(&mut out, value, Verb::V);
+    value::push_formatted_value(&mut out, value, Verb::V);
     out
 }
 
@@ -79,7 +79,7 @@ impl Verb {
     };
 
     /// Appends `text` to `out`, padded to the width of this formatting directive.
-    fn push_padded(self, out: &mut String, text: &str) {
+    fn append_padded_to_width(self, out: &mut String, text: &str) {
         let missing = if self.width == 0 { 0 } else { self.width.saturating_sub(text.chars().count()) };
         let (before, after) = if self.minus { (0, missing) } else { (missing, 0) };
         out.extend(std::iter::repeat_n(if self.zero { '0' } else { ' ' }, before));
@@ -88,7 +88,7 @@ impl Verb {
     }
 
     fn push_padded_with_spaces(self, out: &mut String, text: &str) {
-        Self { zero: false, ..self }.push_padded(out, text);
+        Self { zero: false, ..self }.append_padded_to_width(out, text);
     }
 }
 
@@ -107,7 +107,7 @@ pub fn sprintf(layout: &str, values: &[Value]) -> String {
     {
         printer.out.push_str(text);
         printer.rest = rest;
-        printer.print_directive();
+        printer.print_format_directive();
     }
 
     let Printer { mut out, rest, next_operand: next, has_explicit_index: reordered, .. } = printer;
@@ -143,7 +143,7 @@ impl Printer<'_> {
     }
 
     /// Parses the directive after a `%` and prints its operand.
-    fn print_directive(&mut self) {
+    fn print_format_directive(&mut self) {
         let (flags, rest) =
             self.rest.split_at(self.rest.find(|c| !"+-# 0".contains(c)).unwrap_or(self.rest.len()));
         let [plus, minus, sharp, space, zero] = ['+', '-', '#', ' ', '0'].map(|flag| flags.contains(flag));
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn sprintf_verbs_match_go() {
-        let text = Value::text("aé");
+        let text = Value::new_text("aé");
         let list = Value::any_list(vec![Value::Int(1), Value::Float(2.5), text.clone(), Value::Nil]);
         for (layout, values, expected) in [
             ("%v|%5d|%-5d|%05d|%+d|%x", vec![3, 3, 3, -3, 3, 255], "3|    3|3    |-0003|+3|ff"),
@@ -277,13 +277,13 @@ mod tests {
 
     #[test]
     fn sprint_separates_operands_that_are_not_strings() {
-        let values = [Value::Int(1), Value::Int(2), Value::text("a"), Value::Int(3), Value::Bool(true)];
+        let values = [Value::Int(1), Value::Int(2), Value::new_text("a"), Value::Int(3), Value::Bool(true)];
         assert_eq!(sprint(&values), "1 2a3 true");
     }
 
     #[test]
     fn output_of_shared_values_is_bounded() {
-        let mut value = Value::text("x");
+        let mut value = Value::new_text("x");
         for _ in 0..60 {
             value = Value::any_list(vec![value.clone(), value]);
         }

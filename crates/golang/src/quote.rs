@@ -6,7 +6,7 @@ pub(crate) use model::quote::quote_with_delimiter;
 /// Returns the value of a literal in double quotes, single quotes or backticks, or `None` if it is
 /// malformed. Invalid UTF-8 bytes become U+FFFD.
 pub fn unquote(literal: &str) -> Option<String> {
-    let text = crate::strings::lossy_utf8(&unquote_bytes(literal)?);
+    let text = crate::strings::decode_utf8_lossy(&unquote_bytes(literal)?);
     (!literal.starts_with('\'') || text.chars().count() == 1).then_some(text)
 }
 

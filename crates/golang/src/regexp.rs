@@ -12,10 +12,12 @@ pub fn compile_unanchored(pattern: &str) -> Result<Regex, RegexError> {
 /// Replaces all matches, like Go's `ReplaceAllString`. `$1`, `$name` and `${name}` in `replacement`
 /// refer to capture groups.
 pub fn replace_all(regex: &Regex, text: &str, replacement: &str) -> String {
-    regex.replace_all(text, |captures: &Captures<'_>| expand_replacement(replacement, captures)).into_owned()
+    regex
+        .replace_all(text, |captures: &Captures<'_>| expand_capture_references(replacement, captures))
+        .into_owned()
 }
 
-fn expand_replacement(replacement: &str, captures: &Captures<'_>) -> String {
+fn expand_capture_references(replacement: &str, captures: &Captures<'_>) -> String {
     let mut out = String::new();
     let mut rest = replacement;
     while let Some((before, after)) = rest.split_once('$') {

@@ -29,7 +29,7 @@ pub fn to_lower(text: &str) -> String {
 }
 
 /// Replaces each invalid byte by U+FFFD, as Go does when it encodes a string as JSON.
-pub(crate) fn lossy_utf8(bytes: &[u8]) -> String {
+pub(crate) fn decode_utf8_lossy(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());
@@ -60,7 +60,7 @@ pub(crate) fn go_base64_engine(alphabet: &Alphabet) -> GeneralPurpose {
 pub fn base64_url_decode(text: &str) -> Result<String, String> {
     let text = text.replace(['\r', '\n'], "");
     let offset = match go_base64_engine(&URL_SAFE).decode(&text) {
-        Ok(bytes) => return Ok(lossy_utf8(&bytes)),
+        Ok(bytes) => return Ok(decode_utf8_lossy(&bytes)),
         Err(DecodeError::InvalidByte(offset, _)) => offset,
         Err(_) => text.len() / 4 * 4,
     };
@@ -82,13 +82,13 @@ pub fn query_unescape(text: &str) -> Result<String, String> {
         let (Some(high), Some(low)) = (digit(0), digit(1)) else {
             return Err(format!(
                 "invalid URL escape {}",
-                crate::quote(&lossy_utf8(&rest[..rest.len().min(3)]))
+                crate::quote(&decode_utf8_lossy(&rest[..rest.len().min(3)]))
             ));
         };
         out.push((high << 4 | low) as u8);
         rest = &after[2..];
     }
-    Ok(lossy_utf8(&out))
+    Ok(decode_utf8_lossy(&out))
 }
 
 #[cfg(test)]

@@ -102,7 +102,7 @@ impl Time {
 
     /// Returns the remainder of dividing the nanoseconds since [`Time::ZERO`] by `unit`, which is
     /// the amount that Go's `Time.Truncate` subtracts. Returns 0 unless `unit` is positive.
-    pub(crate) fn nanos_past_multiple(&self, unit: i64) -> i64 {
+    pub(crate) fn truncation_remainder_nanos(&self, unit: i64) -> i64 {
         (self.unix_nanos() - Self::ZERO.unix_nanos()).rem_euclid(unit.max(1).into()) as i64
     }
 
@@ -168,7 +168,7 @@ fn days_since_epoch(year: i128, month: i128, day: i128) -> i128 {
 }
 
 /// Whether a time zone with this name exists.
-pub fn zone_exists(name: &str) -> bool {
+pub fn time_zone_exists(name: &str) -> bool {
     Location::load(name).is_ok()
 }
 

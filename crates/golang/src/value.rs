@@ -54,8 +54,8 @@ pub enum Markup {
     Url,
 }
 
-/// The implementation of a method. It takes the receiver and the arguments, which have been checked
-/// against the signature.
+/// The implementation of a Go method that templates can call. It takes the method's receiver and
+/// the arguments, which have been checked against the signature.
 pub type Method = fn(&Value, &[Value]) -> Result<Value, String>;
 
 /// Describes the Go type of a slice, map or struct value: its name and its methods.
@@ -85,7 +85,7 @@ impl Eq for Kind {}
 
 impl Kind {
     /// Creates the description of a Go type that has no methods.
-    pub const fn without_methods(name: &'static str, has_string_elements: bool) -> Self {
+    pub const fn new_type_without_methods(name: &'static str, has_string_elements: bool) -> Self {
         Self { name, underlying: name, methods: &[], string_method: None, has_string_elements }
     }
 }
@@ -94,13 +94,13 @@ pub(crate) const MONTH: &str = "time.Month";
 pub(crate) const WEEKDAY: &str = "time.Weekday";
 pub(crate) const BYTE: &str = "uint8";
 
-pub(crate) static BYTES: Kind = Kind::without_methods("[]uint8", false);
-static ANY_LIST: Kind = Kind::without_methods("[]interface {}", false);
-static ANY_MAP: Kind = Kind::without_methods("map[string]interface {}", false);
+pub(crate) static BYTES: Kind = Kind::new_type_without_methods("[]uint8", false);
+static ANY_LIST: Kind = Kind::new_type_without_methods("[]interface {}", false);
+static ANY_MAP: Kind = Kind::new_type_without_methods("map[string]interface {}", false);
 /// The Go type `map[string]string`.
-pub static STRING_MAP: Kind = Kind::without_methods("map[string]string", true);
+pub static STRING_MAP: Kind = Kind::new_type_without_methods("map[string]string", true);
 /// The Go type `[]string`.
-pub static STRINGS: Kind = Kind::without_methods("[]string", true);
+pub static STRINGS: Kind = Kind::new_type_without_methods("[]string", true);
 
 /// The contents and type of a Go slice in a template value.
 #[derive(Debug)]
@@ -143,8 +143,8 @@ pub struct Struct {
     summary: ContentSummary,
 }
 
-/// Cached properties of a collection and all values nested in it. They are computed once, because
-/// collections share their elements.
+/// Cached properties of a template list, map or struct and of all values nested in it. They are
+/// computed once, because collections share their elements.
 #[derive(Clone, Copy, Debug, Default)]
 struct ContentSummary {
     nesting: usize,
@@ -153,7 +153,7 @@ struct ContentSummary {
 
 impl ContentSummary {
     fn from_elements<'a>(values: impl Iterator<Item = &'a Value>) -> Self {
-        values.map(Value::content_summary).fold(
+        values.map(Value::nesting_and_bracket_summary).fold(
             Self { nesting: 1, has_constant_bracket: false },
             |total, element| Self {
                 nesting: total.nesting.max(element.nesting + 1),
@@ -165,7 +165,7 @@ impl ContentSummary {
 
 impl Value {
     /// Creates a string value.
-    pub fn text(text: impl AsRef<str>) -> Self {
+    pub fn new_text(text: impl AsRef<str>) -> Self {
         Self::Text(text.as_ref().into())
     }
 
@@ -181,8 +181,8 @@ impl Value {
     }
 
     /// Creates a slice of strings, of type `kind`.
-    pub fn string_list<T: AsRef<str>>(kind: &'static Kind, items: impl IntoIterator<Item = T>) -> Self {
-        Self::new_list(kind, items.into_iter().map(Self::text).collect())
+    pub fn new_string_list<T: AsRef<str>>(kind: &'static Kind, items: impl IntoIterator<Item = T>) -> Self {
+        Self::new_list(kind, items.into_iter().map(Self::new_text).collect())
     }
 
     /// Creates a map of type `kind`.
@@ -198,10 +198,13 @@ impl Value {
     }
 
     /// Creates a map of strings, of type `kind`.
-    pub fn string_map<'a>(kind: &'static Kind, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+    pub fn new_string_map<'a>(
+        kind: &'static Kind,
+        pairs: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Self {
         Self::new_map(
             kind,
-            pairs.into_iter().map(|(name, value)| (name.to_owned(), Self::text(value))).collect(),
+            pairs.into_iter().map(|(name, value)| (name.to_owned(), Self::new_text(value))).collect(),
         )
     }
 
@@ -218,7 +221,7 @@ impl Value {
         Self::new_list(&BYTES, bytes.into_iter().map(|byte| Self::Named(BYTE, byte.into())).collect())
     }
 
-    fn content_summary(&self) -> ContentSummary {
+    fn nesting_and_bracket_summary(&self) -> ContentSummary {
         match self {
             Self::List(list) => list.summary,
             Self::Map(map) => map.summary,
@@ -232,12 +235,13 @@ impl Value {
 
     /// Returns the nesting depth of lists, maps and structs in this value.
     pub fn nesting_depth(&self) -> usize {
-        if self.kind().is_some() { self.content_summary().nesting } else { 0 }
+        if self.go_type().is_some() { self.nesting_and_bracket_summary().nesting } else { 0 }
     }
 
-    /// Whether any string in this value contains [`CONSTANT_BRACKET`].
-    pub(crate) fn has_constant_bracket(&self) -> bool {
-        self.content_summary().has_constant_bracket
+    /// Whether any string in this value contains [`CONSTANT_BRACKET`], the marker of a `<` that
+    /// comes from one of the template's string constants.
+    pub(crate) fn has_bracket_from_template_constant(&self) -> bool {
+        self.nesting_and_bracket_summary().has_constant_bracket
     }
 
     /// Returns the number if this is a value of any integer type.
@@ -250,7 +254,7 @@ impl Value {
 
     /// Returns the bytes if this is a `[]byte`.
     pub(crate) fn as_bytes(&self) -> Option<Vec<u8>> {
-        let items = self.items().filter(|_| self.kind() == Some(&BYTES))?;
+        let items = self.as_list_items().filter(|_| self.go_type() == Some(&BYTES))?;
         Some(items.iter().filter_map(Self::as_integer).map(|byte| byte as u8).collect())
     }
 
@@ -266,12 +270,12 @@ impl Value {
             Self::Time(time) => Some(time.to_go_string()),
             Self::Duration(nanos) => Some(format_go_duration(*nanos)),
             Self::Location(location) => Some(location.name().to_owned()),
-            _ => Some(self.kind()?.string_method?(self)),
+            _ => Some(self.go_type()?.string_method?(self)),
         }
     }
 
     /// Returns the named type of a list, map or struct.
-    pub fn kind(&self) -> Option<&'static Kind> {
+    pub fn go_type(&self) -> Option<&'static Kind> {
         match self {
             Self::List(list) => Some(list.kind),
             Self::Map(map) => Some(map.kind),
@@ -310,7 +314,7 @@ impl Value {
     }
 
     /// Returns the elements if this is a slice.
-    pub fn items(&self) -> Option<&[Self]> {
+    pub fn as_list_items(&self) -> Option<&[Self]> {
         match self {
             Self::List(list) => Some(&list.items),
             _ => None,
@@ -318,7 +322,7 @@ impl Value {
     }
 
     /// Returns the entries if this is a map.
-    pub fn entries(&self) -> Option<&BTreeMap<String, Self>> {
+    pub fn as_map_entries(&self) -> Option<&BTreeMap<String, Self>> {
         match self {
             Self::Map(map) => Some(&map.entries),
             _ => None,
@@ -326,7 +330,7 @@ impl Value {
     }
 
     /// Returns the field `name` if this is a struct that has it.
-    pub fn field(&self, name: &str) -> Option<&Self> {
+    pub fn get_struct_field(&self, name: &str) -> Option<&Self> {
         match self {
             Self::Struct(record) => record.fields.iter().find(|f| f.name == name).map(|f| &f.value),
             _ => None,
@@ -363,7 +367,7 @@ impl Value {
 
 impl From<&str> for Value {
     fn from(text: &str) -> Self {
-        Self::text(text)
+        Self::new_text(text)
     }
 }
 

@@ -94,14 +94,14 @@ pub fn parse_with_version(text: &str, version: Version) -> Result<Node, YamlErro
             "YAML text is ignored from this line on, because the top-level value has ended"
         );
     }
-    expand::expand_document(&document, version)
+    expand::build_yaml_document_tree(&document, version)
 }
 
 /// Like [`parse`], but returns `None` unless all of `text` is one valid document. `[a] b` is not,
 /// although go-yaml reads it as `[a]`.
 pub fn parse_single_document(text: &str) -> Option<Node> {
     let document = syntax::parse_first_document(text).ok().filter(|document| document.ignored.is_none())?;
-    expand::expand_document(&document, Version::V2).ok()
+    expand::build_yaml_document_tree(&document, Version::V2).ok()
 }
 
 /// Returns the text of the first document, and the line on which any further content starts, which
@@ -192,16 +192,16 @@ impl Node {
 
     /// Converts the node to a template value, with all keys as strings.
     pub fn to_value(&self) -> Value {
-        self.to_value_filtered(|_| true)
+        self.to_value_with_key_filter(|_| true)
     }
 
     /// Like [`Node::to_value`], but without the entries whose keys are not strings, which
     /// Alertmanager omits from payloads.
-    pub fn to_payload_value(&self) -> Value {
-        self.to_value_filtered(|key| matches!(key.kind, Kind::Text(_)))
+    pub fn to_notification_payload_value(&self) -> Value {
+        self.to_value_with_key_filter(|key| matches!(key.kind, Kind::Text(_)))
     }
 
-    fn to_value_filtered(&self, keep_key: fn(&Self) -> bool) -> Value {
+    fn to_value_with_key_filter(&self, keep_key: fn(&Self) -> bool) -> Value {
         match &self.kind {
             Kind::Null => Value::Nil,
             Kind::Bool(flag, _) => Value::Bool(*flag),
@@ -211,15 +211,15 @@ impl Node {
                 _ => self
                     .as_float()
                     .filter(|number| number.is_finite())
-                    .map_or_else(|| Value::text(text), Value::Float),
+                    .map_or_else(|| Value::new_text(text), Value::Float),
             },
-            Kind::Text(text) => Value::text(text),
+            Kind::Text(text) => Value::new_text(text),
             Kind::List(items) => {
-                Value::any_list(items.iter().map(|item| item.to_value_filtered(keep_key)).collect())
+                Value::any_list(items.iter().map(|item| item.to_value_with_key_filter(keep_key)).collect())
             }
             Kind::Map(pairs) => {
                 let pair = |(key, value): &(Self, Self)| {
-                    Some((key.scalar_text()?.to_owned(), value.to_value_filtered(keep_key)))
+                    Some((key.scalar_text()?.to_owned(), value.to_value_with_key_filter(keep_key)))
                 };
                 Value::any_map(
                     pairs
@@ -236,5 +236,5 @@ impl Node {
 /// Quotes `text` as a YAML scalar. A JSON string is valid YAML once U+0085, which YAML treats as a
 /// line break, is escaped.
 fn quote_scalar(text: &str) -> String {
-    crate::to_json(&Value::text(text)).unwrap_or_default().replace('\u{85}', "\\u0085")
+    crate::to_json(&Value::new_text(text)).unwrap_or_default().replace('\u{85}', "\\u0085")
 }

@@ -168,7 +168,7 @@ impl Api {
 
     /// Returns a client for the cloud metadata service of this host. It uses no proxy, because a
     /// proxy would reach the metadata service of its own host instead.
-    pub(crate) fn metadata_client(&self, timeout: Duration) -> Self {
+    pub(crate) fn cloud_metadata_client(&self, timeout: Duration) -> Self {
         Self::new(&HttpConfig { follow_redirects: false, ..HttpConfig::default() }, &self.context, timeout)
     }
 

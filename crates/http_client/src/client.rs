@@ -120,15 +120,15 @@ impl From<SessionError> for FetchError {
 
 impl HttpClient {
     /// Creates a client for `config`. Unusable settings or files make its fetches fail; see
-    /// [`HttpClient::check_config`].
+    /// [`HttpClient::check_config_is_usable`].
     pub fn new(config: &HttpConfig, shared: &ClientContext) -> Self {
         Self { session: Session::new(config, &shared.connection), shared: shared.clone() }
     }
 
     /// Fails if the client's settings, or the files that they name, are currently unusable.
     /// Performs file I/O.
-    pub fn check_config(&self) -> Result<(), ClientError> {
-        self.session.check_config()
+    pub fn check_config_is_usable(&self) -> Result<(), ClientError> {
+        self.session.validate_http_client_config()
     }
 
     /// Sends a GET request and reads the response body. The timeout and the size limit hold

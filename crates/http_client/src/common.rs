@@ -33,7 +33,10 @@ pub(crate) fn sensitive_header_value(name: &str, text: &str) -> Result<HeaderVal
 
 /// Returns the value of an inline or file-based setting. As in Prometheus, the content of a file is
 /// trimmed of white space.
-pub(crate) async fn load_inline_or_file(source: &Source, what: &'static str) -> Result<String, ClientError> {
+pub(crate) async fn load_inline_or_file_setting(
+    source: &Source,
+    what: &'static str,
+) -> Result<String, ClientError> {
     match source {
         Source::Inline(secret) => Ok(secret.expose().to_owned()),
         Source::File(path) => {

@@ -120,7 +120,7 @@ pub struct JwtGrant {
     pub issuer: String,
     /// The JWT's `aud` claim; defaults to the token URL if empty.
     pub audience: String,
-    /// Additional claims as a JSON object, or empty. They override the standard ones.
+    /// Additional JWT claims as a JSON object, or empty. They override the standard claims.
     pub claims: Secret,
 }
 

@@ -6,7 +6,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use crate::no_proxy::{parse_network, same_network};
+use crate::no_proxy::{is_in_same_ip_network, parse_network};
 
 /// The networks that the firewall blocks unless they are allowed: unspecified, private, shared,
 /// loopback, link-local, reserved and multicast addresses, and Azure's platform address.
@@ -23,7 +23,7 @@ impl Firewall {
         Self(Some(networks.into()))
     }
 
-    pub(crate) fn check_address(&self, address: IpAddr) -> io::Result<()> {
+    pub(crate) fn check_address_is_allowed(&self, address: IpAddr) -> io::Result<()> {
         let Some(allowed) = &self.0 else { return Ok(()) };
         let target = match address {
             // NAT64 and 6to4 addresses are checked as the IPv4 address that they embed, because
@@ -37,7 +37,7 @@ impl Firewall {
             _ => address.to_canonical(),
         };
 
-        let contains = |(network, bits)| same_network(target, network, bits);
+        let contains = |(network, bits)| is_in_same_ip_network(target, network, bits);
         if allowed.iter().copied().any(contains)
             || !INTERNAL_NETWORKS.split(' ').filter_map(parse_network).any(contains)
         {
@@ -50,10 +50,15 @@ impl Firewall {
     }
 
     /// Returns the allowed addresses among those of a host name. Fails if all of them are blocked.
-    pub fn filter_allowed(&self, addresses: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<SocketAddr>> {
+    pub fn filter_allowed_addresses(
+        &self,
+        addresses: impl Iterator<Item = SocketAddr>,
+    ) -> io::Result<Vec<SocketAddr>> {
         let mut blocked = None;
         let allowed: Vec<_> = addresses
-            .filter(|address| self.check_address(address.ip()).map_err(|error| blocked = Some(error)).is_ok())
+            .filter(|address| {
+                self.check_address_is_allowed(address.ip()).map_err(|error| blocked = Some(error)).is_ok()
+            })
             .collect();
         blocked.filter(|_| allowed.is_empty()).map_or(Ok(allowed), Err)
     }
@@ -72,8 +77,8 @@ mod tests {
             [(blocked, false), ("10.1.2.3 ::ffff:10.1.2.3 203.0.113.1 2001:db8::1", true)]
         {
             for address in addresses.split(' ').map(|text| text.parse().unwrap()) {
-                assert_eq!(firewall.check_address(address).is_ok(), is_allowed, "{address}");
-                assert!(Firewall::default().check_address(address).is_ok());
+                assert_eq!(firewall.check_address_is_allowed(address).is_ok(), is_allowed, "{address}");
+                assert!(Firewall::default().check_address_is_allowed(address).is_ok());
             }
         }
     }

@@ -39,7 +39,8 @@ pub use error::ClientError;
 pub use firewall::Firewall;
 pub use no_proxy::parse_network;
 pub use redact::{
-    MASK, Redactor, is_secret_label, is_secret_parameter, redact_replacement, redact_url, redact_urls,
+    MASK, Redactor, is_secret_parameter, is_secret_url_parameter_label, redact_relabel_replacement,
+    redact_url, redact_urls,
 };
 pub use request_client::{CallError, OutboundRequest, OutboundResponse, RequestClient, StreamedResponse};
 pub use secret::{REDACTED, Secret, Source, redacted_address};

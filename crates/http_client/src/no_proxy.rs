@@ -66,7 +66,7 @@ impl NoProxyList {
         if let Ok(ip) = host.parse::<IpAddr>() {
             let ip = ip.to_canonical();
             return (self.matches_loopback && ip.is_loopback())
-                || self.networks.iter().any(|(network, bits)| same_network(ip, *network, *bits))
+                || self.networks.iter().any(|(network, bits)| is_in_same_ip_network(ip, *network, *bits))
                 || self.addresses.iter().any(|(wanted, port)| *wanted == ip && port_matches(port));
         }
 
@@ -96,7 +96,7 @@ fn split_host_port(text: &str) -> Option<(&str, &str)> {
     text.split_once(':').filter(|(_, port)| !port.contains(':'))
 }
 
-pub(crate) fn same_network(a: IpAddr, b: IpAddr, bits: u8) -> bool {
+pub(crate) fn is_in_same_ip_network(a: IpAddr, b: IpAddr, bits: u8) -> bool {
     let number = |ip| match ip {
         IpAddr::V4(ip) => (u128::from(u32::from(ip)) << 96, 32),
         IpAddr::V6(ip) => (u128::from(ip), 128),

@@ -228,7 +228,7 @@ impl Service<Uri> for Connector {
             // here.
             let dialed = route.map_or_else(|| target.clone(), |(_, server)| server.url.uri());
             if let Ok(address) = dialed.host().unwrap_or_default().trim_matches(['[', ']']).parse() {
-                firewall.check_address(address)?;
+                firewall.check_address_is_allowed(address)?;
             }
             let Some((proxy, server)) = route else {
                 return Ok(Stream::new(Box::new(http.call(target).await?.into_inner()), false));
@@ -313,7 +313,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 pub(crate) struct ConnectionReused(Arc<AtomicBool>);
 
 impl ConnectionReused {
-    pub(crate) fn record_response(&self) {
+    pub(crate) fn mark_connection_as_reused(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 

@@ -95,15 +95,15 @@ pub fn redact_urls(text: &str) -> Cow<'_, str> {
 
 /// Redacts the `replacement` of a relabelling rule for display. A constant that is assigned to a
 /// secret parameter is itself the secret.
-pub fn redact_replacement<'r>(target_label: &str, replacement: &'r str) -> Cow<'r, str> {
-    match is_secret_label(target_label) && !replacement.starts_with('$') {
+pub fn redact_relabel_replacement<'r>(target_label: &str, replacement: &'r str) -> Cow<'r, str> {
+    match is_secret_url_parameter_label(target_label) && !replacement.starts_with('$') {
         true => MASK.into(),
         false => redact_urls(replacement),
     }
 }
 
 /// Returns whether a label becomes a query parameter whose name suggests a secret.
-pub fn is_secret_label(name: &str) -> bool {
+pub fn is_secret_url_parameter_label(name: &str) -> bool {
     name.strip_prefix("__param_").is_some_and(is_secret_parameter)
 }
 

@@ -18,7 +18,7 @@ use crate::secret::Secret;
 use crate::session::{ConnectionSlot, SentCredentials, Session, SessionError, SessionRequest};
 use crate::url::Url;
 
-/// How long [`RequestClient::deliver_request`] waits for the response body after receiving the
+/// How long [`RequestClient::send_request_ignoring_body_errors`] waits for the response body after receiving the
 /// status.
 const BODY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -125,7 +125,7 @@ impl RequestClient {
     /// Fails if the client's settings, or the files that they name, are currently unusable.
     /// Performs file I/O.
     pub fn check_config(&self) -> Result<(), ClientError> {
-        self.session.check_config()
+        self.session.validate_http_client_config()
     }
 
     /// Returns the regional or configured endpoint of the AWS service that this client signs for.
@@ -136,18 +136,18 @@ impl RequestClient {
     /// Sends a request and reads the response. Redirects are followed as by Go's client: 307 and
     /// 308 send the body again, and the others become a GET.
     pub async fn send_request(&self, call: OutboundRequest<'_>) -> Result<OutboundResponse, CallError> {
-        self.send_and_read(call, false).await.map(|(response, _)| response)
+        self.send_request_and_read_response(call, false).await.map(|(response, _)| response)
     }
 
     /// Like [`RequestClient::send_request`], but for a request that must not be repeated once the
     /// server has accepted it: a response body that breaks off or stalls is truncated instead of
     /// causing an error. Also returns the configured credentials that were sent, so that they can
     /// be redacted if the body repeats them.
-    pub async fn deliver_request(
+    pub async fn send_request_ignoring_body_errors(
         &self,
         request: OutboundRequest<'_>,
     ) -> Result<(OutboundResponse, Vec<Secret>), CallError> {
-        let (response, credentials) = self.send_and_read(request, true).await?;
+        let (response, credentials) = self.send_request_and_read_response(request, true).await?;
         let values = credentials.iter().flat_map(|credentials| credentials.0.values());
         Ok((response, values.map(|value| Secret::new(String::from_utf8_lossy(value.as_bytes()))).collect()))
     }
@@ -172,7 +172,7 @@ impl RequestClient {
         }
     }
 
-    async fn send_and_read(
+    async fn send_request_and_read_response(
         &self,
         request: OutboundRequest<'_>,
         ignore_body_errors: bool,

@@ -42,7 +42,7 @@ impl Service<Name> for Resolver {
         let pick_random = self.pick_random;
         let firewall = self.firewall.clone();
         Box::pin(async move {
-            let mut addresses = firewall.filter_allowed(lookup.await?)?;
+            let mut addresses = firewall.filter_allowed_addresses(lookup.await?)?;
             if pick_random && !addresses.is_empty() {
                 addresses = vec![pick_address(&addresses, RandomState::new().hash_one(0))];
             }

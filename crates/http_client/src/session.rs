@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use crate::auth::cloud::CloudSession;
 use crate::auth::oauth2::TokenSource;
-use crate::common::{ConnectionContext, load_inline_or_file, sensitive_header_value};
+use crate::common::{ConnectionContext, load_inline_or_file_setting, sensitive_header_value};
 use crate::config::{Auth, HttpConfig};
 use crate::error::ClientError;
 use crate::transport::{SendError, Transport};
@@ -92,13 +92,13 @@ impl Session {
 
     /// Fails if the client's settings, or the files that they name, are currently unusable.
     /// Performs file I/O.
-    pub(crate) fn check_config(&self) -> Result<(), ClientError> {
+    pub(crate) fn validate_http_client_config(&self) -> Result<(), ClientError> {
         let state = SessionState::new(&self.config, &self.context)?;
         self.state.lock().get_or_insert(Arc::new(state));
         Ok(())
     }
 
-    async fn get_or_init_state(&self) -> Result<Arc<SessionState>, ClientError> {
+    async fn get_or_init_pool_and_credentials(&self) -> Result<Arc<SessionState>, ClientError> {
         if let Some(state) = self.state.lock().clone() {
             return Ok(state);
         }
@@ -112,7 +112,7 @@ impl Session {
 
     /// Returns the endpoint of the AWS service that requests are signed for.
     pub(crate) async fn aws_endpoint(&self) -> Result<String, ClientError> {
-        let state = self.get_or_init_state().await?;
+        let state = self.get_or_init_pool_and_credentials().await?;
         let endpoint = match &state.cloud {
             Some(cloud) => cloud.current_credentials().await?.aws_endpoint(),
             None => None,
@@ -125,7 +125,7 @@ impl Session {
         &self,
         session_request: SessionRequest<'_>,
     ) -> Result<Response<Incoming>, SessionError> {
-        let state = self.get_or_init_state().await?;
+        let state = self.get_or_init_pool_and_credentials().await?;
         let mut credential_headers = self.headers_for_configured_host(&state, session_request.url).await?;
         let grant = match &state.cloud {
             Some(cloud) => Some(cloud.current_credentials().await?),
@@ -211,14 +211,14 @@ impl Session {
             Auth::Basic { username, password } => {
                 let pair = format!(
                     "{}:{}",
-                    load_inline_or_file(username, "username").await?,
-                    load_inline_or_file(password, "password").await?
+                    load_inline_or_file_setting(username, "username").await?,
+                    load_inline_or_file_setting(password, "password").await?
                 );
                 Some(format!("Basic {}", STANDARD.encode(pair)))
             }
             Auth::Header { kind, credentials } => Some(format!(
                 "{kind} {}",
-                load_inline_or_file(credentials, "authorization credentials").await?
+                load_inline_or_file_setting(credentials, "authorization credentials").await?
             )),
         };
 
@@ -236,7 +236,7 @@ impl Session {
             for value in values {
                 headers.append(
                     header.clone(),
-                    sensitive_header_value(name, &load_inline_or_file(value, "headers").await?)?,
+                    sensitive_header_value(name, &load_inline_or_file_setting(value, "headers").await?)?,
                 );
             }
         }

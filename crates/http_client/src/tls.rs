@@ -47,7 +47,7 @@ fn read_pem_file(path: &PathBuf, what: &'static str) -> Result<String, ClientErr
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn uses_files(config: &TlsConfig) -> bool {
+fn has_tls_file_paths(config: &TlsConfig) -> bool {
     matches!(config.ca, Some(Pem::File(_)))
         || matches!(config.cert, Some(Pem::File(_)))
         || matches!(config.key, Some(Source::File(_)))
@@ -73,7 +73,7 @@ impl<T: Clone> Reloading<T> {
 
     /// Returns the value built from the TLS files, rebuilding it if they have changed. Fails if the
     /// files have become unusable.
-    pub(crate) async fn get_or_rebuild(
+    pub(crate) async fn get_or_reload_from_tls_files(
         &self,
         now: Duration,
         config: &TlsConfig,
@@ -81,7 +81,7 @@ impl<T: Clone> Reloading<T> {
     ) -> Result<T, ClientError> {
         {
             let mut state = self.state.lock();
-            if !uses_files(config) || now < state.last_checked + RECHECK_INTERVAL {
+            if !has_tls_file_paths(config) || now < state.last_checked + RECHECK_INTERVAL {
                 return Ok(state.built.clone());
             }
             state.last_checked = now;

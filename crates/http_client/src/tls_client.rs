@@ -38,16 +38,16 @@ impl TlsClient {
         &self,
         stream: S,
     ) -> Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<S>, String> {
-        self.connector.connect(self.name.clone(), stream).await.map_err(|error| match is_negotiation_failure(
-            &error,
-        ) {
-            true => format!("{error} ({SUPPORTED_TLS_HINT})"),
-            false => error.to_string(),
+        self.connector.connect(self.name.clone(), stream).await.map_err(|error| {
+            match is_tls_negotiation_failure(&error) {
+                true => format!("{error} ({SUPPORTED_TLS_HINT})"),
+                false => error.to_string(),
+            }
         })
     }
 }
 
-fn is_negotiation_failure(error: &io::Error) -> bool {
+fn is_tls_negotiation_failure(error: &io::Error) -> bool {
     use AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion};
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion))

@@ -74,7 +74,7 @@ impl Transport {
             match client.request(request.clone()).await {
                 Ok(response) => {
                     if let Some(reused) = response.extensions().get::<ConnectionReused>() {
-                        reused.record_response();
+                        reused.mark_connection_as_reused();
                     }
                     return Ok(response);
                 }
@@ -97,7 +97,7 @@ impl Transport {
     async fn current_client(&self) -> Result<Client, ClientError> {
         let now = self.context.clock.monotonic_time();
         self.tls
-            .get_or_rebuild(now, &self.config.tls, |files| {
+            .get_or_reload_from_tls_files(now, &self.config.tls, |files| {
                 build_client(&self.config, self.proxy.clone(), files, &self.context)
             })
             .await

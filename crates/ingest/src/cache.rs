@@ -39,7 +39,8 @@ struct Entry {
     /// The index of the entry that was looked up right after this one last time. It predicts the
     /// next lookup.
     next: u32,
-    /// The low bits of the epoch of the shard map from which `shard` was resolved.
+    /// The low 32 bits of the epoch (revision number) of the shard map from which `shard` was
+    /// resolved.
     epoch: u32,
     /// The shard map version from which `shard` was resolved.
     version: u16,
@@ -133,7 +134,7 @@ impl Cache {
 
     /// Returns the incarnation to which the valid cached series refs of `shard` belong, or 0 if
     /// there are none.
-    pub(crate) fn ref_incarnation(&self, shard: ShardId) -> u64 {
+    pub(crate) fn series_ref_incarnation(&self, shard: ShardId) -> u64 {
         self.incarnations.get(&shard).copied().unwrap_or(0)
     }
 
@@ -283,7 +284,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn cache_update(number: u64, incarnation: u64) -> CacheUpdate {
+    fn test_series_cache_update(number: u64, incarnation: u64) -> CacheUpdate {
         CacheUpdate {
             fingerprint: u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835),
             key: number,
@@ -303,7 +304,7 @@ mod tests {
         epoch: u64,
     ) -> (Vec<Option<CacheHit>>, LookupStats) {
         let fingerprints: Vec<u128> =
-            numbers.iter().map(|number| cache_update(*number, 0).fingerprint).collect();
+            numbers.iter().map(|number| test_series_cache_update(*number, 0).fingerprint).collect();
         let mut out = Vec::new();
         let stats = cache.look_up_fingerprints(&fingerprints, Epoch(epoch), &mut out);
         (out, stats)
@@ -318,7 +319,7 @@ mod tests {
         );
 
         for number in 1..=5 {
-            cache.insert(&cache_update(number, 9));
+            cache.insert(&test_series_cache_update(number, 9));
         }
         assert_eq!(
             look_up_test_series(&mut cache, &[1, 2, 3, 4], 7).1,
@@ -332,7 +333,7 @@ mod tests {
             (hit.key, hit.shard, hit.version, hit.series_ref),
             (4, ShardId(1), Some(2), Some(SeriesRef(1004)))
         );
-        assert_eq!(hit.labels_hash, cache_update(4, 9).labels_hash);
+        assert_eq!(hit.labels_hash, test_series_cache_update(4, 9).labels_hash);
 
         assert_eq!(
             look_up_test_series(&mut cache, &[2, 5, 6, 3], 7).1,
@@ -344,9 +345,9 @@ mod tests {
     fn series_refs_of_an_earlier_incarnation_are_invalid() {
         let mut cache = Cache::new(0);
         for number in [0, 3, 1] {
-            cache.insert(&cache_update(number, 1));
+            cache.insert(&test_series_cache_update(number, 1));
         }
-        cache.insert(&cache_update(3, 2));
+        cache.insert(&test_series_cache_update(3, 2));
 
         let series_ref_at =
             |hits: &[Option<CacheHit>], index: usize| hits[index].as_ref().unwrap().series_ref.map(|r| r.0);
@@ -365,13 +366,13 @@ mod tests {
         let mut cache = Cache::new(0);
         let hot: Vec<u64> = (0..100).collect();
         for number in &hot {
-            cache.insert(&cache_update(*number, 1));
+            cache.insert(&test_series_cache_update(*number, 1));
         }
 
         for flood in 0..20 {
             assert_eq!(look_up_test_series(&mut cache, &hot, 7).1.missed, 0, "round {flood}");
             for number in 0..500 {
-                cache.insert(&cache_update(1_000 + flood * 500 + number, 1));
+                cache.insert(&test_series_cache_update(1_000 + flood * 500 + number, 1));
             }
         }
 
@@ -394,7 +395,7 @@ mod tests {
                 }
 
                 for number in &numbers {
-                    cache.insert(&cache_update(*number, 1));
+                    cache.insert(&test_series_cache_update(*number, 1));
                 }
                 prop_assert!(cache.len() <= 1_024);
                 prop_assert_eq!(cache.table.len(), cache.entries.len());
@@ -405,10 +406,10 @@ mod tests {
     #[test]
     fn churn_reuses_the_entries_of_ended_series() {
         let mut cache = Cache::new(1 << 30);
-        cache.insert(&cache_update(0, 9));
+        cache.insert(&test_series_cache_update(0, 9));
         for period in 1..600 {
             cache.update_aging_period(AGING_PERIOD * period);
-            (0..100).for_each(|n| cache.insert(&cache_update(u64::from(period * 100 + n), 9)));
+            (0..100).for_each(|n| cache.insert(&test_series_cache_update(u64::from(period * 100 + n), 9)));
             assert_eq!(look_up_test_series(&mut cache, &[0], 7).1.missed, 0);
         }
         assert!(cache.len() < 800, "{}", cache.len());

@@ -34,7 +34,7 @@ impl Fingerprinter {
 
     /// Returns the fingerprint context for batches of `tenant` with the label decoder `decode` and
     /// the settings version `epoch`.
-    pub(crate) fn context_for_batch(
+    pub(crate) fn fingerprint_context_for_batch(
         &self,
         tenant: &TenantId,
         decode: DecodeLabels,
@@ -44,8 +44,8 @@ impl Fingerprinter {
         bytes.extend_from_slice(&(decode as usize).to_le_bytes());
         bytes.extend_from_slice(&epoch.to_le_bytes());
         bytes.extend_from_slice(tenant.as_str().as_bytes());
-        // Hash twice, so that a series whose label bytes equal the context's input does not hash to
-        // the same value as the context.
+        // Hash twice, so that a series whose label bytes equal `bytes` does not hash to the same
+        // value as the fingerprint context, with which its hash is XORed.
         let once = xxh3_128_with_secret(&bytes, &self.secret);
         FingerprintContext(xxh3_128_with_secret(&once.to_le_bytes(), &self.secret))
     }
@@ -70,11 +70,20 @@ mod tests {
     fn fingerprint_depends_on_every_input() {
         let fingerprinter = Fingerprinter::new();
         let tenant = |name| TenantId::new(name).unwrap();
-        let base = fingerprinter.context_for_batch(&tenant("a"), decode_canonical_labels, 0);
-        assert_eq!(base, fingerprinter.context_for_batch(&tenant("a"), decode_canonical_labels, 0));
-        assert_ne!(base, fingerprinter.context_for_batch(&tenant("b"), decode_canonical_labels, 0));
-        assert_ne!(base, fingerprinter.context_for_batch(&tenant("a"), decode_canonical_labels, 1));
-        assert_ne!(base, fingerprinter.context_for_batch(&tenant("a"), failing_label_decoder, 0));
+        let base = fingerprinter.fingerprint_context_for_batch(&tenant("a"), decode_canonical_labels, 0);
+        assert_eq!(
+            base,
+            fingerprinter.fingerprint_context_for_batch(&tenant("a"), decode_canonical_labels, 0)
+        );
+        assert_ne!(
+            base,
+            fingerprinter.fingerprint_context_for_batch(&tenant("b"), decode_canonical_labels, 0)
+        );
+        assert_ne!(
+            base,
+            fingerprinter.fingerprint_context_for_batch(&tenant("a"), decode_canonical_labels, 1)
+        );
+        assert_ne!(base, fingerprinter.fingerprint_context_for_batch(&tenant("a"), failing_label_decoder, 0));
         assert_ne!(
             fingerprinter.compute_fingerprint(base, b"x"),
             fingerprinter.compute_fingerprint(base, b"y")

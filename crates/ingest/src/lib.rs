@@ -100,7 +100,7 @@ impl Settings {
     /// Returns the settings version that is mixed into the fingerprints of `batch`. It includes
     /// whether HA deduplication applies, because the same label bytes denote a different series
     /// once the replica label is removed.
-    fn fingerprint_version(&self, batch: &WriteBatch) -> u64 {
+    fn settings_version_for_fingerprints(&self, batch: &WriteBatch) -> u64 {
         self.epoch << 1 | u64::from(self.is_ha_deduplicated(batch))
     }
 
@@ -131,7 +131,7 @@ impl Ingest {
         clock: Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
-        let metrics = Metrics::register(registry);
+        let metrics = Metrics::register_ingest_metrics(registry);
         Self {
             writer,
             map,
@@ -199,7 +199,7 @@ impl Ingest {
     /// Returns the replicas of HA pairs that have written through this node while deduplication is
     /// off.
     pub fn undeduplicated_ha_replicas(&self) -> Vec<HaPairStatus> {
-        self.unmerged.list_statuses()
+        self.unmerged.list_ha_replica_statuses()
     }
 
     async fn write_batch(&self, mut batch: WriteBatch) -> Result<WriteReport, Failure> {
@@ -220,7 +220,7 @@ impl Ingest {
 
         self.metrics.record_write(&outcome, result.is_ok());
         result?;
-        Ok(outcome.into_report())
+        Ok(outcome.into_write_report())
     }
 }
 

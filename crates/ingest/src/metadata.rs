@@ -22,7 +22,7 @@ const SERIES_NAME_SUFFIXES: [&str; 6] = ["_total", "_bucket", "_sum", "_count", 
 pub(crate) struct StoredFamilies(HashMap<String, bool>);
 
 impl StoredFamilies {
-    pub(crate) fn record_shard_report(&mut self, part: &Part, report: &ShardReport) {
+    pub(crate) fn record_stored_metric_families(&mut self, part: &Part, report: &ShardReport) {
         for (series, series_ref) in part.batch.series.iter().zip(&report.refs) {
             let ShardSeries::New { labels, .. } = series else { continue };
             let name = labels.metric_name();
@@ -37,7 +37,7 @@ impl StoredFamilies {
         }
     }
 
-    fn is_rejected(&self, family: &str) -> bool {
+    fn is_metric_family_rejected(&self, family: &str) -> bool {
         self.0.get(family) == Some(&false)
     }
 }
@@ -56,7 +56,8 @@ pub(crate) fn must_send_series_before_metadata(
 }
 
 impl Ingest {
-    /// Commits the series of `parts`, and then the metadata of the families that were not rejected.
+    /// Commits the series of the per-shard batches `parts`, and then the metadata of the metric
+    /// families that were not rejected.
     pub(crate) async fn send_series_then_metadata(
         &self,
         batch: &WriteBatch,
@@ -70,7 +71,8 @@ impl Ingest {
         self.send_to_all_shards(batch, settings, parts, outcome).await?;
 
         let families = outcome.families.take().unwrap_or_default();
-        let metadata = batch.metadata.iter().filter(|entry| !families.is_rejected(&entry.family));
+        let metadata =
+            batch.metadata.iter().filter(|entry| !families.is_metric_family_rejected(&entry.family));
         let metadata_batch =
             WriteBatch { metadata: metadata.cloned().collect(), ..WriteBatch::new(batch.tenant.clone()) };
         let parts = self.split_by_shard(&metadata_batch, settings, outcome)?;

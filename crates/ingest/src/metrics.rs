@@ -86,7 +86,7 @@ impl Metrics {
         self.floats.get() + self.histograms.get()
     }
 
-    pub(crate) fn register(registry: &mut Registry) -> Self {
+    pub(crate) fn register_ingest_metrics(registry: &mut Registry) -> Self {
         let samples = Family::<KindLabels, Counter>::default();
         let rejected = Family::<ReasonLabels, Counter>::default();
         let writes = Family::<ResultLabels, Counter>::default();
@@ -149,7 +149,7 @@ impl Metrics {
 
     /// Counts the series of a scrape that reused its cached routing plan as `predicted` cache
     /// lookups.
-    pub(crate) fn record_cached_plan_lookups(&self, series: usize) {
+    pub(crate) fn count_predicted_series_lookups(&self, series: usize) {
         self.predicted.inc_by(series as u64);
     }
 
@@ -173,7 +173,7 @@ impl Metrics {
 
     /// Returns the number of cache lookups with the given `result`.
     #[cfg(test)]
-    pub(crate) fn lookup_count(&self, result: &str) -> u64 {
+    pub(crate) fn series_cache_lookup_count(&self, result: &str) -> u64 {
         match result {
             "predicted" => self.predicted.get(),
             "found" => self.found.get(),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use model::seam::{HaConfig, HaReplica, RejectReason, ShardBatch, ShardSeries, WriteBatch};
 use model::{Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesRef, ShardId, TimeRange};
-use topology::{ShardMap, family_key, placement_key};
+use topology::{ShardMap, metric_metadata_placement_key, placement_key};
 
 use crate::cache::CacheHit;
 use crate::part::{Part, SeriesOrigin};
@@ -27,8 +27,8 @@ const MAX_EXEMPLAR_CHARS: usize = 128;
 /// splits a large batch into several log entries, each of which lists all known series of the
 /// batch, so without this bound the cost of a request would be quadratic.
 pub(crate) const MAX_PART_SERIES: usize = 1 << 15;
-/// The number of samples at which a new batch to the same shard is started, because a retry resends
-/// a batch from its beginning.
+/// The number of samples at which a new batch to the same shard is started. Batches are bounded
+/// because a retry resends a batch from its beginning.
 const MAX_PART_SAMPLES: usize = 1 << 18;
 
 impl Ingest {
@@ -40,14 +40,14 @@ impl Ingest {
         outcome: &mut WriteOutcome,
     ) -> Result<Vec<Part>, Failure> {
         let map = self.map.load_full();
-        if let Some(parts) = self.split_with_cached_plan(batch, settings, &map) {
+        if let Some(parts) = self.split_scrape_with_cached_routing(batch, settings, &map) {
             return Ok(parts);
         }
 
-        let context = self.fingerprinter.context_for_batch(
+        let context = self.fingerprinter.fingerprint_context_for_batch(
             &batch.tenant,
             batch.decode_labels,
-            settings.fingerprint_version(batch),
+            settings.settings_version_for_fingerprints(batch),
         );
         let fingerprint = |series: &model::seam::BatchSeries| {
             self.fingerprinter.compute_fingerprint(context, batch.raw_label_bytes(series))
@@ -59,26 +59,27 @@ impl Ingest {
             cache.update_aging_period(self.clock.monotonic_time());
             let stats = cache.look_up_fingerprints(&fingerprints, map.epoch(), &mut hits);
             self.metrics.record_cache_lookups(&stats, &cache);
-            map.all_shards().into_iter().map(|shard| (shard, cache.ref_incarnation(shard))).collect()
+            map.all_shards().into_iter().map(|shard| (shard, cache.series_ref_incarnation(shard))).collect()
         };
 
         let now = self.clock.now_ms();
         let mut planner = Planner::new(batch, settings, &map, now, incarnations);
         for (index, hit) in hits.into_iter().enumerate() {
-            planner.add_series(index as u32, hit, outcome);
+            planner.validate_and_route_series(index as u32, hit, outcome);
         }
         for replica in planner.undeduplicated_replicas.drain(..) {
-            self.unmerged.record_replica(&batch.tenant, replica, now);
+            self.unmerged.record_ha_replica_seen(&batch.tenant, replica, now);
         }
-        planner.add_metadata(&batch.metadata, now);
+        planner.route_metric_metadata(&batch.metadata, now);
 
         if let Some(mark) = batch.scrape {
-            let owners = map.shards_in_time_range(TimeRange::closed(mark.timestamp, mark.timestamp));
-            let touched = self.targets.lock().shards_needing_scrape_mark(&batch.tenant, mark.target, &owners);
-            planner.add_scrape_marks(mark, &owners, &touched);
+            let owners =
+                map.shards_in_time_range(TimeRange::from_inclusive_bounds(mark.timestamp, mark.timestamp));
+            let touched = self.targets.lock().shards_to_notify_of_scrape(&batch.tenant, mark.target, &owners);
+            planner.mark_batches_as_complete_scrape(mark, &owners, &touched);
         }
 
-        let parts = planner.finish()?;
+        let parts = planner.into_shard_batches()?;
         if let Some(mark) = batch.scrape
             && let Some(scrape_plan) = CachedScrapePlan::new(batch, mark, settings, &map, &parts)
         {
@@ -89,7 +90,7 @@ impl Ingest {
 
     /// Splits a scrape by shard with the cached routing plan of its target. Returns `None` unless
     /// the scrape has the same series as the previous one and the plan is still valid.
-    fn split_with_cached_plan(
+    fn split_scrape_with_cached_routing(
         &self,
         batch: &WriteBatch,
         settings: &Settings,
@@ -100,18 +101,18 @@ impl Ingest {
         let parts = scrape_plan.split_scrape_by_shard(batch, mark, settings, map, self.clock.now_ms())?;
         {
             let cache = self.cache.lock();
-            if parts.iter().any(|part| cache.ref_incarnation(part.shard) != part.batch.incarnation) {
+            if parts.iter().any(|part| cache.series_ref_incarnation(part.shard) != part.batch.incarnation) {
                 return None;
             }
         }
-        self.metrics.record_cached_plan_lookups(batch.series.len());
+        self.metrics.count_predicted_series_lookups(batch.series.len());
         Some(parts)
     }
 
-    /// Splits `part` again by the current shard map. The new parts carry no scrape mark (which
-    /// makes missing series stale), because the new owner may have received other series of the
-    /// target in another part.
-    pub(crate) fn reroute_part(
+    /// Splits the per-shard batch `part` again by the current shard map. The new batches are not
+    /// marked as a complete scrape (which makes missing series stale), because the shard that now
+    /// owns them may have received other series of the target in another batch.
+    pub(crate) fn reroute_shard_batch(
         &self,
         batch: &WriteBatch,
         settings: &Settings,
@@ -151,8 +152,8 @@ impl Ingest {
             start = end;
         }
 
-        planner.add_metadata(&old.metadata, now);
-        planner.finish()
+        planner.route_metric_metadata(&old.metadata, now);
+        planner.into_shard_batches()
     }
 }
 
@@ -210,7 +211,7 @@ struct Planner<'a> {
     builder: LabelsBuilder,
     /// The HA replica of the last uncached series, which the next such series most likely shares.
     last_replica: Option<Arc<HaReplica>>,
-    /// The HA replicas seen in new series while deduplication is off.
+    /// The replicas of Prometheus HA pairs that sent new series while deduplication is off.
     undeduplicated_replicas: Vec<HaReplica>,
     failure: Option<Failure>,
 }
@@ -229,7 +230,7 @@ impl<'a> Planner<'a> {
         now: i64,
         incarnations: HashMap<ShardId, u64>,
     ) -> Self {
-        let (version, range) = map.version_at(now);
+        let (version, range) = map.map_version_at_timestamp(now);
         Self {
             batch,
             settings,
@@ -249,7 +250,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Validates and routes series `index` of the batch.
-    fn add_series(&mut self, index: u32, hit: Option<CacheHit>, outcome: &mut WriteOutcome) {
+    fn validate_and_route_series(&mut self, index: u32, hit: Option<CacheHit>, outcome: &mut WriteOutcome) {
         let batch = self.batch;
         let series = &batch.series[index as usize];
         let samples = slice_or_empty(&batch.samples, &series.samples);
@@ -401,7 +402,7 @@ impl<'a> Planner<'a> {
     /// map versions.
     fn route_series(&mut self, item: SeriesToRoute<'_>) {
         if self.try_select_single_map_version(&item) {
-            self.push_series(item);
+            self.append_series_to_shard_batch(item);
             return;
         }
 
@@ -409,13 +410,13 @@ impl<'a> Planner<'a> {
         let timestamps = timestamps.chain(item.histograms.iter().map(|(t, _)| *t));
         let mut versions: Vec<usize> = timestamps
             .chain(item.exemplars.iter().map(|e| e.timestamp))
-            .map(|t| self.map.version_at(t).0)
+            .map(|t| self.map.map_version_at_timestamp(t).0)
             .collect();
         versions.sort_unstable();
         versions.dedup();
 
         for version in versions {
-            let is_in_version = |timestamp: i64| self.map.version_at(timestamp).0 == version;
+            let is_in_version = |timestamp: i64| self.map.map_version_at_timestamp(timestamp).0 == version;
             let kept: Vec<usize> =
                 (0..item.samples.len()).filter(|i| is_in_version(item.samples[*i].timestamp)).collect();
             let samples: Vec<Sample> = kept.iter().map(|i| item.samples[*i]).collect();
@@ -430,7 +431,7 @@ impl<'a> Planner<'a> {
                 item.exemplars.iter().filter(|e| is_in_version(e.timestamp)).cloned().collect();
 
             self.version = version;
-            self.push_series(SeriesToRoute {
+            self.append_series_to_shard_batch(SeriesToRoute {
                 labels: item.labels.clone(),
                 replica: item.replica.clone(),
                 samples: &samples,
@@ -447,13 +448,13 @@ impl<'a> Planner<'a> {
         self.version_range = TimeRange { after: i64::MAX, until: i64::MIN };
     }
 
-    /// Returns whether one shard map version covers all timestamps of `item`, and if so makes it
-    /// the planner's current version.
+    /// Returns whether one shard map version covers all timestamps of the series `item`, and if so
+    /// selects that version for routing.
     fn try_select_single_map_version(&mut self, item: &SeriesToRoute<'_>) -> bool {
         let mut is_first = true;
         let mut is_covered = |planner: &mut Self, timestamp: i64| {
             if !planner.version_range.contains(timestamp) {
-                let (version, range) = planner.map.version_at(timestamp);
+                let (version, range) = planner.map.map_version_at_timestamp(timestamp);
                 if !is_first && version != planner.version {
                     return false;
                 }
@@ -470,7 +471,7 @@ impl<'a> Planner<'a> {
 
     /// Appends a series to the batch for the shard that owns it in the planner's current shard map
     /// version.
-    fn push_series(&mut self, item: SeriesToRoute<'_>) {
+    fn append_series_to_shard_batch(&mut self, item: SeriesToRoute<'_>) {
         let version = self.version;
         let shard = match item.cached {
             Some(known) if known.version.is_some_and(|v| usize::from(v) == version) => known.shard,
@@ -493,7 +494,7 @@ impl<'a> Planner<'a> {
             },
         };
 
-        let part = self.part_for_shard(shard);
+        let part = self.get_or_create_shard_batch(shard);
         let index = part.batch.series.len() as u32;
         if item.untracked || !part.batch.untracked.is_empty() {
             part.batch.untracked.resize(index as usize, false);
@@ -517,7 +518,7 @@ impl<'a> Planner<'a> {
         part.origins.push(SeriesOrigin { key: item.placement_key, series: item.series_index, version });
     }
 
-    fn part_for_shard(&mut self, shard: ShardId) -> &mut PartBuilder {
+    fn get_or_create_shard_batch(&mut self, shard: ShardId) -> &mut PartBuilder {
         // A scrape is never split into several batches for one shard, because series missing from a
         // batch would get staleness markers.
         let is_scrape = self.batch.scrape.is_some();
@@ -533,7 +534,7 @@ impl<'a> Planner<'a> {
                 None => {
                     // Preallocate for an even distribution of the series over the shards.
                     let expected_series =
-                        self.batch.series.len() / self.map.versions()[self.version].ranges().len() + 1;
+                        self.batch.series.len() / self.map.versions()[self.version].key_ranges().len() + 1;
                     let expected_series = expected_series.min(MAX_PART_SERIES);
                     self.parts.push(PartBuilder {
                         shard,
@@ -547,7 +548,7 @@ impl<'a> Planner<'a> {
                             max_timestamp: self.timestamp_bounds.1,
                             token: self.batch.token,
                             is_delta: self.batch.is_delta,
-                            origin: self.batch.effective_origin(),
+                            origin: self.batch.effective_write_origin(),
                             ..ShardBatch::default()
                         },
                         origins: Vec::with_capacity(expected_series),
@@ -560,26 +561,32 @@ impl<'a> Planner<'a> {
     }
 
     /// Routes each metadata entry to the shard that owns its metric family at `now`.
-    fn add_metadata(&mut self, entries: &[model::MetricMetadata], now: i64) {
+    fn route_metric_metadata(&mut self, entries: &[model::MetricMetadata], now: i64) {
         for entry in entries.iter().filter(|entry| !entry.family.is_empty()) {
-            let shard = self.map.route_sample(family_key(&self.batch.tenant, &entry.family), now);
-            self.part_for_shard(shard).batch.metadata.push(entry.clone());
+            let shard =
+                self.map.route_sample(metric_metadata_placement_key(&self.batch.tenant, &entry.family), now);
+            self.get_or_create_shard_batch(shard).batch.metadata.push(entry.clone());
         }
     }
 
-    /// Marks the batches for the shards in `owners` as a complete scrape, so that they mark missing
-    /// series stale. First creates an empty batch for each shard in `touched` (which may hold
-    /// earlier series of the target) that has none.
-    fn add_scrape_marks(&mut self, mark: model::seam::ScrapeMark, owners: &[ShardId], touched: &[ShardId]) {
+    /// Marks the batches for the shards in `owners` as a complete scrape, so that those shards
+    /// write staleness markers for missing series. First creates an empty batch for each shard in
+    /// `touched` (the shards that may hold earlier series of the target) that has no batch yet.
+    fn mark_batches_as_complete_scrape(
+        &mut self,
+        mark: model::seam::ScrapeMark,
+        owners: &[ShardId],
+        touched: &[ShardId],
+    ) {
         for shard in touched {
-            self.part_for_shard(*shard);
+            self.get_or_create_shard_batch(*shard);
         }
         for part in self.parts.iter_mut().filter(|part| owners.contains(&part.shard)) {
             part.batch.scrape = Some(mark);
         }
     }
 
-    fn finish(self) -> Result<Vec<Part>, Failure> {
+    fn into_shard_batches(self) -> Result<Vec<Part>, Failure> {
         if let Some(failure) = self.failure {
             return Err(failure);
         }

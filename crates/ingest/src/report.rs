@@ -17,8 +17,8 @@ const MAX_MESSAGES: usize = 5;
 pub(crate) struct WriteOutcome {
     pub(crate) written: Counts,
     pub(crate) rejected: BTreeMap<RejectReason, u64>,
-    /// Which metric families had series stored. Collected only when the series are sent before
-    /// their metadata.
+    /// The metric families of which at least one series was stored. Collected only when the series
+    /// are sent to the shards before their metadata.
     pub(crate) families: Option<StoredFamilies>,
     messages: Vec<String>,
     examples: BTreeMap<RejectReason, String>,
@@ -34,12 +34,12 @@ impl WriteOutcome {
         message: impl FnOnce() -> String,
     ) {
         *self.rejected.entry(reason).or_default() += n;
-        if self.needs_rejection_message(reason) {
+        if self.has_room_for_rejection_message(reason) {
             self.add_rejection_message(reason, message());
         }
     }
 
-    fn needs_rejection_message(&self, reason: RejectReason) -> bool {
+    fn has_room_for_rejection_message(&self, reason: RejectReason) -> bool {
         self.messages.len() < MAX_MESSAGES || !self.examples.contains_key(&reason)
     }
 
@@ -50,11 +50,12 @@ impl WriteOutcome {
         }
     }
 
-    /// Merges a shard's `report` for `part`, its share of `batch`, into the outcome.
-    pub(crate) fn merge_shard_report(&mut self, batch: &WriteBatch, part: &Part, report: &ShardReport) {
+    /// Merges a shard's write `report` into the outcome. `part` holds the series of `batch` that
+    /// were sent to that shard.
+    pub(crate) fn merge_shard_write_report(&mut self, batch: &WriteBatch, part: &Part, report: &ShardReport) {
         self.written += report.written;
         if let Some(families) = &mut self.families {
-            families.record_shard_report(part, report);
+            families.record_stored_metric_families(part, report);
         }
         for (reason, n) in &report.rejected {
             *self.rejected.entry(*reason).or_default() += n;
@@ -67,7 +68,7 @@ impl WriteOutcome {
             // Keep only one series limit message, because each shard returns the same long
             // explanation.
             let is_repeated = *reason == RejectReason::SeriesLimit && self.examples.contains_key(reason);
-            if is_repeated || !self.needs_rejection_message(*reason) {
+            if is_repeated || !self.has_room_for_rejection_message(*reason) {
                 continue;
             }
 
@@ -115,7 +116,7 @@ impl WriteOutcome {
         }
     }
 
-    pub(crate) fn into_report(self) -> WriteReport {
+    pub(crate) fn into_write_report(self) -> WriteReport {
         let Self { written, rejected, messages: texts, examples, totals, .. } = self;
         WriteReport { written, rejected, first_reasons: texts, examples, totals }
     }

@@ -32,9 +32,9 @@ struct CachedPart {
 }
 
 impl CachedScrapePlan {
-    /// Builds a reusable routing plan from the per-shard `parts` of the scrape `batch`. Returns
-    /// `None` unless every series has a ref and exactly one float at the scrape's timestamp, and
-    /// every part has series.
+    /// Builds a reusable routing plan from `parts`, the per-shard writes of the scrape `batch`.
+    /// Returns `None` unless every series has a series ref and exactly one float at the scrape's
+    /// timestamp, and every per-shard write has series.
     pub(crate) fn new(
         batch: &WriteBatch,
         mark: ScrapeMark,
@@ -71,13 +71,13 @@ impl CachedScrapePlan {
         Some(Self {
             series: batch.weak_series_ref(),
             epochs: (settings.epoch, map.epoch()),
-            range: map.version_at(mark.timestamp).1,
+            range: map.map_version_at_timestamp(mark.timestamp).1,
             parts: parts.iter().map(to_cached_part).collect::<Option<_>>()?,
         })
     }
 
     /// Whether the cached routing plan sends series to `shard`.
-    pub(crate) fn has_shard(&self, shard: ShardId) -> bool {
+    pub(crate) fn routes_series_to_shard(&self, shard: ShardId) -> bool {
         self.parts.iter().any(|part| part.shard == shard)
     }
 
@@ -118,7 +118,7 @@ impl CachedScrapePlan {
                 samples,
                 scrape: Some(mark),
                 token: batch.token,
-                origin: batch.effective_origin(),
+                origin: batch.effective_write_origin(),
                 min_timestamp,
                 max_timestamp,
                 ..ShardBatch::default()

@@ -25,18 +25,18 @@ const OPTIONAL_SHARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// catch up.
 const SHARD_SKIP_DURATION: Duration = Duration::from_secs(10);
 
-/// The unavailable shards that scrapes without samples for them skip, each with the time at which
-/// the skipping ends.
+/// The unavailable shards, each with the time until which a scrape skips it if the scrape has no
+/// samples for that shard.
 #[derive(Debug, Default)]
 pub(crate) struct SkippedShards(Mutex<BTreeMap<ShardId, Instant>>);
 
 impl SkippedShards {
-    fn is_skipped(&self, shard: ShardId) -> bool {
+    fn is_shard_skipped(&self, shard: ShardId) -> bool {
         self.0.lock().get(&shard).is_some_and(|until| Instant::now() < *until)
     }
 
-    fn skip_after_failure(&self, shard: ShardId, failure: &Failure) {
-        if !self.is_skipped(shard) {
+    fn skip_shard_after_failure(&self, shard: ShardId, failure: &Failure) {
+        if !self.is_shard_skipped(shard) {
             self.0.lock().insert(shard, Instant::now() + SHARD_SKIP_DURATION);
             tracing::warn!(%shard, error = %failure, "deferring the staleness markers and metadata of scrapes for an unavailable shard");
         }
@@ -58,8 +58,8 @@ impl Ingest {
             parts.iter().filter(|part| !part.origins.is_empty()).map(|part| part.shard).collect();
         self.targets.lock().begin_scrape(&batch.tenant, target, &written);
 
-        // Nothing can be deferred from a target's final scrape, because no scrape follows it. So it
-        // waits for every shard that was available until then.
+        // A target's final scrape cannot defer its staleness markers to a later scrape, so it waits
+        // for every shard that was available until then.
         let (optional, required): (Vec<Part>, Vec<Part>) = parts.into_iter().partition(|part| {
             part.origins.is_empty()
                 && (!written.is_empty()
@@ -67,7 +67,7 @@ impl Ingest {
         });
 
         let attempts: Vec<_> =
-            optional.iter().map(|part| self.send_part_without_samples(batch, settings, part)).collect();
+            optional.iter().map(|part| self.send_sampleless_scrape_to_shard(batch, settings, part)).collect();
         let (stored, attempts) =
             join(self.send_to_all_shards(batch, settings, required, outcome), join_all(attempts)).await;
         stored?;
@@ -78,10 +78,10 @@ impl Ingest {
                 Some(Ok(committed)) => {
                     committed
                         .iter()
-                        .for_each(|(part, report)| outcome.merge_shard_report(batch, part, report));
+                        .for_each(|(part, report)| outcome.merge_shard_write_report(batch, part, report));
                     continue;
                 }
-                Some(Err(failure)) => self.skipped_shards.skip_after_failure(part.shard, &failure),
+                Some(Err(failure)) => self.skipped_shards.skip_shard_after_failure(part.shard, &failure),
                 None => {}
             }
             self.metrics.deferred.inc();
@@ -93,15 +93,15 @@ impl Ingest {
         Ok(())
     }
 
-    /// Sends only a scrape mark or metadata to a shard, with a short timeout. Returns `None` if the
-    /// shard is being skipped after a failure.
-    async fn send_part_without_samples(
+    /// Sends a shard only metadata or the scrape mark (which makes it mark vanished series stale),
+    /// with a short timeout. Returns `None` if the shard is being skipped after a failure.
+    async fn send_sampleless_scrape_to_shard(
         &self,
         batch: &WriteBatch,
         settings: &Settings,
         part: &Part,
     ) -> Option<Result<Vec<(Part, ShardReport)>, Failure>> {
-        if self.skipped_shards.is_skipped(part.shard) && !batch.series.is_empty() {
+        if self.skipped_shards.is_shard_skipped(part.shard) && !batch.series.is_empty() {
             return None;
         }
 

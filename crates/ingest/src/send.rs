@@ -85,7 +85,7 @@ impl Ingest {
             match result {
                 Ok(committed) => {
                     for (part, report) in &committed {
-                        outcome.merge_shard_report(batch, part, report);
+                        outcome.merge_shard_write_report(batch, part, report);
                     }
                 }
                 Err(error) => {
@@ -131,8 +131,9 @@ impl Ingest {
             let response = response.map_err(to_timeout_failure)?;
 
             let (retry_reason, cause) = match response {
-                // Without a fencing token these series have no other owner, so `Fenced` means that
-                // the shard's epoch changed before the entry was applied.
+                // A write without a fencing token cannot have lost its scrape target to another
+                // node, so `Fenced` means that the shard's epoch changed before the log entry was
+                // applied.
                 Ok(report)
                     if batch.token.is_none() && report.rejected.contains_key(&RejectReason::Fenced) =>
                 {
@@ -152,7 +153,7 @@ impl Ingest {
                 }
                 Ok(report) => {
                     (backoff, reservation) = (INITIAL_BACKOFF, None);
-                    self.cache_new_refs(batch, settings, &part, &report);
+                    self.cache_new_series_refs(batch, settings, &part, &report);
                     committed.push((part, report));
                     continue;
                 }
@@ -165,7 +166,7 @@ impl Ingest {
                 Err(ShardWriteError::WrongOwner { epoch }) => {
                     if self.map.load().epoch() > part.batch.epoch {
                         self.metrics.record_retry(RetryCause::WrongOwner);
-                        pending.extend(self.reroute_part(batch, settings, &part)?);
+                        pending.extend(self.reroute_shard_batch(batch, settings, &part)?);
                         continue;
                     }
                     let reason =
@@ -175,8 +176,8 @@ impl Ingest {
                 // A write from an HA standby waits longer than a failover takes, but not as long as
                 // Prometheus's default `remote_timeout`.
                 Err(ShardWriteError::NotCovered) => {
-                    // A relayed request needs no permit, because it waits only for a log entry that
-                    // is already being committed.
+                    // A request in which a relay combined several HA replicas needs no permit to
+                    // wait, because it waits only for a log entry that is already being committed.
                     if !part.batch.is_relayed
                         && permit.get_or_init(|| self.held_requests.try_acquire(&batch.tenant)).is_none()
                     {
@@ -193,9 +194,9 @@ impl Ingest {
                     ("its leader is currently unknown".to_owned(), RetryCause::Unavailable)
                 }
                 Err(ShardWriteError::Failed(failure)) => {
-                    // Invalid samples would be listed in a report, so these codes indicate errors
-                    // between nodes. They are returned as retryable, so that the sender does not
-                    // drop its samples.
+                    // A shard lists invalid samples in its write report instead of failing, so
+                    // these error codes indicate errors between nodes. They are returned as
+                    // retryable, so that the sender does not drop its samples.
                     if matches!(failure.code, Code::Invalid | Code::Execution | Code::NotFound) {
                         return Err(Failure::unavailable(failure.message, RETRY_AFTER));
                     }
@@ -248,16 +249,22 @@ impl Ingest {
 
     /// Caches the series refs that the shard's leader assigned to series that were sent with
     /// labels.
-    fn cache_new_refs(&self, batch: &WriteBatch, settings: &Settings, part: &Part, report: &ShardReport) {
+    fn cache_new_series_refs(
+        &self,
+        batch: &WriteBatch,
+        settings: &Settings,
+        part: &Part,
+        report: &ShardReport,
+    ) {
         let is_new = |series: &ShardSeries| matches!(series, ShardSeries::New { .. });
         if !part.batch.series.iter().any(is_new) {
             return;
         }
 
-        let context = self.fingerprinter.context_for_batch(
+        let context = self.fingerprinter.fingerprint_context_for_batch(
             &batch.tenant,
             batch.decode_labels,
-            settings.fingerprint_version(batch),
+            settings.settings_version_for_fingerprints(batch),
         );
         let mut updates = Vec::new();
         let entries = part.batch.series.iter().zip(&part.origins).zip(&report.refs);
@@ -313,8 +320,8 @@ fn timeout_error(shard: ShardId, timeout: Duration, reason: &str) -> Failure {
     )
 }
 
-/// Replaces the series refs in `part` with full labels, after the shard reported them as unknown.
-/// Fails if the part has no refs, because that report was then wrong.
+/// Replaces the series refs in the per-shard batch `part` with full labels, after the shard
+/// reported them as unknown. Fails if the batch has no refs, because that report was then wrong.
 fn replace_refs_with_labels(batch: &WriteBatch, settings: &Settings, part: Part) -> Result<Part, Failure> {
     let old = &part.batch;
     let mut series = Vec::with_capacity(old.series.len());

@@ -37,8 +37,8 @@ pub(crate) struct Deferred {
 }
 
 impl Targets {
-    /// Whether `shard` was unavailable for the last scrape of `target`, so that its part was
-    /// deferred.
+    /// Whether `shard` was unavailable for the last scrape of `target`, so that the write to this
+    /// shard was deferred.
     pub(crate) fn has_shard_missed_last_scrape(
         &self,
         tenant: &TenantId,
@@ -65,7 +65,7 @@ impl Targets {
 
     /// Returns the shards among `owners` that may have series of `target`, and so must be notified
     /// of its scrape to mark missing series stale.
-    pub(crate) fn shards_needing_scrape_mark(
+    pub(crate) fn shards_to_notify_of_scrape(
         &self,
         tenant: &TenantId,
         target: u64,
@@ -103,7 +103,7 @@ impl Targets {
     pub(crate) fn cached_scrape_plan(&self, tenant: &TenantId, target: u64) -> Option<Arc<CachedScrapePlan>> {
         let Target { shards_with_series: touched, cached_plan: plan, .. } =
             self.by_key.get(&(tenant.clone(), target))?;
-        plan.clone().filter(|plan| touched.iter().all(|shard| plan.has_shard(*shard)))
+        plan.clone().filter(|plan| touched.iter().all(|shard| plan.routes_series_to_shard(*shard)))
     }
 
     /// Records that a scrape that wrote series to `shards` is committed. Only these shards and the
@@ -139,12 +139,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shard_gets_scrape_marks_until_a_scrape_without_its_series_commits() {
+    fn shard_is_notified_of_scrapes_until_one_without_its_series_commits() {
         let tenant = TenantId::anonymous();
         let owners = [1, 2, 3, 4].map(ShardId);
         let mut targets = Targets::default();
         let ids = |targets: &Targets| {
-            targets.shards_needing_scrape_mark(&tenant, 7, &owners).iter().map(|s| s.0).collect::<Vec<_>>()
+            targets.shards_to_notify_of_scrape(&tenant, 7, &owners).iter().map(|s| s.0).collect::<Vec<_>>()
         };
 
         assert_eq!(ids(&targets), [1, 2, 3, 4]);
@@ -159,6 +159,6 @@ mod tests {
         assert_eq!(ids(&targets), [3]);
 
         let other = TenantId::new("other").unwrap();
-        assert_eq!(targets.shards_needing_scrape_mark(&other, 7, &owners).len(), 4);
+        assert_eq!(targets.shards_to_notify_of_scrape(&other, 7, &owners).len(), 4);
     }
 }

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use proptest::prelude::*;
 use topology::shard_map::{DAY_MS, SCHEME};
-use topology::{KeyRange, MapVersion, ShardMap, family_key, placement_key};
+use topology::{KeyRange, MapVersion, ShardMap, metric_metadata_placement_key, placement_key};
 
 use super::*;
 
@@ -66,7 +66,11 @@ impl MockShard {
         }
     }
 
-    fn apply_batch(&mut self, batch: &ShardBatch, epoch: Epoch) -> Result<ShardReport, ShardWriteError> {
+    fn store_write_batch(
+        &mut self,
+        batch: &ShardBatch,
+        epoch: Epoch,
+    ) -> Result<ShardReport, ShardWriteError> {
         if batch.epoch < epoch {
             return Err(ShardWriteError::WrongOwner { epoch });
         }
@@ -152,7 +156,7 @@ impl ShardWriter for MockShards {
                 (Arc::new(map.clone()), map.epoch())
             };
 
-            let write = || self.shards.lock().entry(id).or_default().apply_batch(&batch, epoch);
+            let write = || self.shards.lock().entry(id).or_default().store_write_batch(&batch, epoch);
             match fault {
                 Some(Fault::UnknownRefs) => Err(ShardWriteError::UnknownRefs),
                 Some(Fault::WrongOwner) => Err(ShardWriteError::WrongOwner { epoch }),
@@ -190,7 +194,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(limits: Limits) -> Self {
-        Self::with_shard_map(ShardMap::new_initial(4), limits, true)
+        Self::with_shard_map(ShardMap::new_with_equal_key_ranges(4), limits, true)
     }
 
     fn with_shard_map(map: ShardMap, limits: Limits, publish_on_wrong_owner: bool) -> Self {
@@ -284,10 +288,10 @@ async fn labels_are_sent_to_a_shard_once_and_refs_afterwards() {
         (0, 40)
     );
     assert_eq!(fixture.stored_samples().len(), 80);
-    assert_eq!(fixture.ingest.metrics.lookup_count("found"), 40);
+    assert_eq!(fixture.ingest.metrics.series_cache_lookup_count("found"), 40);
 
     fixture.write_batch(batch_of_up_samples(40, NOW + 2)).await.unwrap();
-    assert_eq!(fixture.ingest.metrics.lookup_count("predicted"), 39);
+    assert_eq!(fixture.ingest.metrics.series_cache_lookup_count("predicted"), 39);
 }
 
 #[tokio::test(start_paused = true)]
@@ -401,7 +405,7 @@ async fn retries_have_bounded_memory() {
 /// Returns a shard map with shards 1 to 4 until today, and shards 5 and 6 from tomorrow.
 fn map_with_new_shards_from_tomorrow(epoch: u64) -> ShardMap {
     let tomorrow = topology::day_of_timestamp(NOW) + 1;
-    let old = ShardMap::new_initial(4).versions()[0].clone();
+    let old = ShardMap::new_with_equal_key_ranges(4).versions()[0].clone();
     let new = vec![KeyRange { first: 0, shard: ShardId(5) }, KeyRange { first: 1 << 63, shard: ShardId(6) }];
     ShardMap::new(Epoch(epoch), SCHEME, vec![old, MapVersion::new(tomorrow, new)]).unwrap()
 }
@@ -431,7 +435,7 @@ async fn samples_are_routed_by_timestamp() {
 #[tokio::test(start_paused = true)]
 async fn write_is_rerouted_by_newer_shard_map() {
     let limits = Limits { max_ahead: Duration::ZERO, ..Limits::default() };
-    let fixture = Fixture::with_shard_map(ShardMap::new_initial(4), limits, true);
+    let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(4), limits, true);
     fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
 
     *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
@@ -451,7 +455,7 @@ async fn write_is_rerouted_by_newer_shard_map() {
 
 #[tokio::test(start_paused = true)]
 async fn write_waits_for_newer_shard_map() {
-    let fixture = Fixture::with_shard_map(ShardMap::new_initial(4), Limits::default(), false);
+    let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(4), Limits::default(), false);
     *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
     let publish = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
@@ -460,7 +464,7 @@ async fn write_waits_for_newer_shard_map() {
     let (report, ()) = tokio::join!(fixture.write_batch(batch_of_up_samples(40, NOW)), publish);
     assert_eq!(report.unwrap().written.samples, 40);
 
-    let fixture = Fixture::with_shard_map(ShardMap::new_initial(4), Limits::default(), false);
+    let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(4), Limits::default(), false);
     *fixture.shards.map.lock() = map_with_new_shards_from_tomorrow(2);
     let failure = fixture.write_batch(batch_of_up_samples(1, NOW)).await.unwrap_err();
     assert!(failure.message.ends_with("its shard map has epoch 2, this node's has 1"), "{failure}");
@@ -582,7 +586,7 @@ async fn histograms_and_exemplars_are_checked_and_routed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn scrape_marks_go_to_every_shard_that_may_have_series_of_the_target() {
+async fn end_of_scrape_markers_go_to_every_shard_that_may_have_series_of_the_target() {
     let fixture = Fixture::new(Limits::default());
     let scrape = |series: &[&str], timestamp: i64| {
         let labels: Vec<Labels> = series.iter().map(|instance| series_labels("up", instance)).collect();
@@ -601,7 +605,7 @@ async fn scrape_marks_go_to_every_shard_that_may_have_series_of_the_target() {
         shards
     };
 
-    let map = ShardMap::new_initial(4);
+    let map = ShardMap::new_with_equal_key_ranges(4);
     let host_on_shard = |wanted: u32| {
         let mut hosts = (0..).map(|index| format!("h{index}"));
         hosts.find(|host| shard_for_series(&map, &series_labels("up", host), NOW) == wanted).unwrap()
@@ -627,7 +631,7 @@ async fn scrape_marks_go_to_every_shard_that_may_have_series_of_the_target() {
 
 #[tokio::test(start_paused = true)]
 async fn staleness_tracking_exemption_is_kept_per_series() {
-    let fixture = Fixture::with_shard_map(ShardMap::new_initial(1), Limits::default(), true);
+    let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(1), Limits::default(), true);
     let mut request = batch_of_up_samples(3, NOW);
     request.series[1].untracked = true;
     fixture.write_batch(request).await.unwrap();
@@ -649,8 +653,13 @@ async fn metadata_goes_to_the_shard_of_its_family() {
     let shards = fixture.shards.shards.lock();
     for (id, shard) in shards.iter() {
         for entry in shard.writes.iter().flat_map(|batch| &batch.metadata) {
-            let key = family_key(&TenantId::anonymous(), &entry.family);
-            assert_eq!(ShardMap::new_initial(4).route_sample(key, NOW), *id, "{}", entry.family);
+            let key = metric_metadata_placement_key(&TenantId::anonymous(), &entry.family);
+            assert_eq!(
+                ShardMap::new_with_equal_key_ranges(4).route_sample(key, NOW),
+                *id,
+                "{}",
+                entry.family
+            );
         }
     }
     assert_eq!(shards.values().flat_map(|s| &s.writes).map(|b| b.metadata.len()).sum::<usize>(), 5);
@@ -677,7 +686,7 @@ async fn concurrent_writers_lose_no_samples() {
     assert_eq!(fixture.stored_samples().len(), 16 * 10 * 200);
 }
 
-fn arbitrary_fault() -> impl Strategy<Value = Fault> {
+fn arbitrary_shard_write_fault() -> impl Strategy<Value = Fault> {
     prop_oneof![
         Just(Fault::UnknownRefs),
         Just(Fault::WrongOwner),
@@ -698,7 +707,7 @@ proptest! {
         rounds in proptest::collection::vec(
             (
                 proptest::collection::vec((0usize..12, 0i64..5, 0i64..3), 0..12),
-                proptest::collection::vec((1u32..=6, arbitrary_fault()), 0..4),
+                proptest::collection::vec((1u32..=6, arbitrary_shard_write_fault()), 0..4),
                 proptest::collection::vec(1u32..=6, 0..2),
             ),
             1..8,

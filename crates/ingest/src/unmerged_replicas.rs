@@ -17,7 +17,7 @@ const MAX_REPLICAS: usize = 1000;
 pub(crate) struct UnmergedReplicas(Mutex<BTreeMap<(TenantId, Labels, String), i64>>);
 
 impl UnmergedReplicas {
-    pub(crate) fn record_replica(&self, tenant: &TenantId, replica: HaReplica, now_ms: i64) {
+    pub(crate) fn record_ha_replica_seen(&self, tenant: &TenantId, replica: HaReplica, now_ms: i64) {
         let mut seen = self.0.lock();
         let key = (tenant.clone(), replica.pair, replica.name);
         if let Some(last_ms) = seen.get_mut(&key) {
@@ -36,7 +36,7 @@ impl UnmergedReplicas {
     }
 
     /// Returns one status entry for each HA replica that has written while deduplication is off.
-    pub(crate) fn list_statuses(&self) -> Vec<HaPairStatus> {
+    pub(crate) fn list_ha_replica_statuses(&self) -> Vec<HaPairStatus> {
         let seen = self.0.lock();
         seen.iter()
             .map(|((tenant, pair, name), last_ms)| HaPairStatus {

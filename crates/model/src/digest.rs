@@ -17,14 +17,14 @@ pub struct Digest(pub BTreeMap<String, Values>);
 impl Digest {
     /// Returns the maximum number of values listed for a label. Labels with more values, such as
     /// `pod`, change constantly and rule out few selectors.
-    pub fn max_values(name: &str) -> usize {
+    pub fn max_listed_label_values(name: &str) -> usize {
         if name == METRIC_NAME { 20_000 } else { 1_000 }
     }
 
     /// Adds `values` to the digest's entry for the label `name`. If the entry then exceeds
-    /// [`Self::max_values`], its values are no longer listed.
-    pub fn add_values(&mut self, name: String, values: Values) {
-        let limit = Self::max_values(&name);
+    /// [`Self::max_listed_label_values`], its values are no longer listed.
+    pub fn add_label_values(&mut self, name: String, values: Values) {
+        let limit = Self::max_listed_label_values(&name);
         let existing = self.0.entry(name).or_insert_with(|| Some(BTreeSet::new()));
         *existing = existing.take().zip(values).and_then(|(mut merged, added)| {
             merged.extend(added);
@@ -32,9 +32,9 @@ impl Digest {
         });
     }
 
-    /// Adds all label values of `other`.
+    /// Adds all label values of the digest `other` to this digest.
     pub fn merge(&mut self, other: Self) {
-        other.0.into_iter().for_each(|(name, values)| self.add_values(name, values));
+        other.0.into_iter().for_each(|(name, values)| self.add_label_values(name, values));
     }
 
     /// Whether the summarised store may hold a series that satisfies `matcher`. Returns false only
@@ -44,7 +44,7 @@ impl Digest {
             || match self.0.get(matcher.name()) {
                 None => false,
                 Some(None) => true,
-                Some(Some(values)) if matcher.op() == crate::MatchOp::Equal => {
+                Some(Some(values)) if matcher.match_op() == crate::MatchOp::Equal => {
                     values.contains(matcher.value())
                 }
                 Some(Some(values)) => values.iter().any(|value| matcher.matches(value)),
@@ -60,14 +60,14 @@ impl Digest {
     /// has an empty set of values.
     pub fn changes_since(mut self, previous_hashes: &BTreeMap<String, u64>) -> Self {
         for name in previous_hashes.keys() {
-            self.add_values(name.clone(), Some(BTreeSet::new()));
+            self.add_label_values(name.clone(), Some(BTreeSet::new()));
         }
         self.0.retain(|name, values| previous_hashes.get(name) != Some(&hash_values(values)));
         self
     }
 
     /// Updates the digest with the changes that [`Digest::changes_since`] returned.
-    pub fn apply_changes(&mut self, changes: Self) {
+    pub fn apply_label_value_changes(&mut self, changes: Self) {
         self.0.extend(changes.0);
         self.0.retain(|_, values| !values.as_ref().is_some_and(BTreeSet::is_empty));
     }
@@ -103,8 +103,8 @@ mod tests {
             let mut incremental = Digest::default();
             for series in states {
                 let mut current = Digest::default();
-                series.iter().flatten().for_each(|(name, value)| current.add_values(name.clone(), Some([value.clone()].into())));
-                incremental.apply_changes(current.clone().changes_since(&incremental.label_hashes()));
+                series.iter().flatten().for_each(|(name, value)| current.add_label_values(name.clone(), Some([value.clone()].into())));
+                incremental.apply_label_value_changes(current.clone().changes_since(&incremental.label_hashes()));
                 prop_assert_eq!(&incremental, &current);
                 prop_assert_eq!(current.changes_since(&incremental.label_hashes()), Digest::default());
                 let found = series.iter().any(|labels| matcher.matches(labels.get(&name).map_or("", String::as_str)));
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn a_label_with_too_many_values_may_match_any_value() {
         let mut digest = Digest::default();
-        (0..1_002).for_each(|n| digest.add_values("pod".into(), Some([n.to_string()].into())));
+        (0..1_002).for_each(|n| digest.add_label_values("pod".into(), Some([n.to_string()].into())));
         assert_eq!(digest.0["pod"], None);
         assert!(digest.may_match(&Matcher::equal("pod", "other")));
     }

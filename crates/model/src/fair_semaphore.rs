@@ -78,7 +78,7 @@ pub struct FairPermit {
 impl FairPermit {
     /// Returns the number of waiting requests of this tenant and of all tenants, or `None` once the
     /// permit is granted.
-    pub fn queue_lengths(&self) -> Option<(usize, usize)> {
+    pub fn tenant_and_total_waiter_counts(&self) -> Option<(usize, usize)> {
         let tenants = &self.semaphore.lock().tenants;
         let tenant_waiting = &tenants.get(&self.tenant)?.waiting;
         tenant_waiting
@@ -125,8 +125,8 @@ mod tests {
         (0..count).map(|_| semaphore.request_permit(&TenantId::new(tenant).unwrap())).collect()
     }
 
-    fn count_granted(requests: &[FairPermit]) -> usize {
-        requests.iter().filter(|request| request.queue_lengths().is_none()).count()
+    fn count_granted_permits(requests: &[FairPermit]) -> usize {
+        requests.iter().filter(|request| request.tenant_and_total_waiter_counts().is_none()).count()
     }
 
     #[test]
@@ -135,13 +135,17 @@ mod tests {
         let mut busy = request_permits(&semaphore, "a", 100);
         let other = request_permits(&semaphore, "b", 2);
         assert_eq!(
-            (count_granted(&busy), count_granted(&other), other[1].queue_lengths()),
+            (
+                count_granted_permits(&busy),
+                count_granted_permits(&other),
+                other[1].tenant_and_total_waiter_counts()
+            ),
             (4, 1, Some((1, 97)))
         );
         busy.drain(..2);
-        assert_eq!((count_granted(&busy), count_granted(&other)), (2, 2));
+        assert_eq!((count_granted_permits(&busy), count_granted_permits(&other)), (2, 2));
         drop(other);
-        assert_eq!(count_granted(&busy), 4);
+        assert_eq!(count_granted_permits(&busy), 4);
     }
 
     #[test]
@@ -151,7 +155,7 @@ mod tests {
             (0..9).flat_map(|tenant| request_permits(&semaphore, &tenant.to_string(), 1)).collect();
         permits.remove(4);
         permits.remove(0);
-        assert_eq!((count_granted(&permits), count_granted(&permits[..4])), (4, 4));
+        assert_eq!((count_granted_permits(&permits), count_granted_permits(&permits[..4])), (4, 4));
         drop(permits);
         let queues = semaphore.lock();
         assert_eq!((queues.held, queues.tenants.len()), (0, 0));

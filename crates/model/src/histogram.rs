@@ -89,7 +89,7 @@ impl Histogram {
     /// continues the `previous` sample, `Gauge` for a gauge, and otherwise `Unknown`. Senders'
     /// hints are not trusted, because a sender cannot know which samples were stored in between;
     /// but `Reset` never becomes `NotReset`.
-    pub fn reset_hint_after(&self, previous: Option<&Self>) -> ResetHint {
+    pub fn derive_counter_reset_hint(&self, previous: Option<&Self>) -> ResetHint {
         let is_continuation = |previous: &Self| {
             previous.reset_hint != ResetHint::Gauge
                 && self.reset_hint != ResetHint::Reset

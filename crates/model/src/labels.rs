@@ -66,7 +66,7 @@ impl Labels {
         Self(None)
     }
 
-    fn from_canonical_unchecked(canonical: &[u8]) -> Self {
+    fn from_canonical_bytes_unchecked(canonical: &[u8]) -> Self {
         Self((!canonical.is_empty()).then(|| canonical.into()))
     }
 
@@ -95,11 +95,11 @@ impl Labels {
                 push_label_pair(&mut bytes, name, value);
             }
         }
-        Ok(Self::from_canonical_unchecked(&bytes))
+        Ok(Self::from_canonical_bytes_unchecked(&bytes))
     }
 
     /// Builds a label set from its canonical encoding, after validating `bytes`.
-    pub fn from_canonical(bytes: &[u8]) -> Result<Self, LabelError> {
+    pub fn from_canonical_bytes(bytes: &[u8]) -> Result<Self, LabelError> {
         // The whole buffer is valid UTF-8 unless a length takes two bytes. Validating it at once is
         // much faster than validating each string.
         let text = std::str::from_utf8(bytes).unwrap_or_default();
@@ -121,7 +121,7 @@ impl Labels {
             debug_assert!(offset > start, "a pair has at least its two lengths");
             previous = Some(name);
         }
-        Ok(Self::from_canonical_unchecked(bytes))
+        Ok(Self::from_canonical_bytes_unchecked(bytes))
     }
 
     /// Builds a set from `pairs` without validation. They must come from a valid set: sorted by
@@ -131,7 +131,7 @@ impl Labels {
         for (name, value) in pairs {
             push_label_pair(&mut bytes, name, value);
         }
-        Self::from_canonical_unchecked(&bytes)
+        Self::from_canonical_bytes_unchecked(&bytes)
     }
 
     /// Returns the canonical encoding of the label set.
@@ -181,7 +181,7 @@ impl Labels {
     }
 
     /// Returns the set of the labels whose name satisfies `keep`.
-    pub fn filter_by_name(&self, mut keep: impl FnMut(&str) -> bool) -> Self {
+    pub fn filter_labels_by_name(&self, mut keep: impl FnMut(&str) -> bool) -> Self {
         let canonical = self.as_bytes();
         let mut bytes = Vec::new();
         // The byte offsets of the first kept label that has not been copied yet, and of the next
@@ -201,10 +201,10 @@ impl Labels {
             return self.clone();
         }
         if bytes.is_empty() {
-            return Self::from_canonical_unchecked(&canonical[uncopied_start..]);
+            return Self::from_canonical_bytes_unchecked(&canonical[uncopied_start..]);
         }
         bytes.extend_from_slice(&canonical[uncopied_start..]);
-        Self::from_canonical_unchecked(&bytes)
+        Self::from_canonical_bytes_unchecked(&bytes)
     }
 
     /// Returns a copy in which label `name`, which must not be empty, has `value`. An empty value
@@ -230,12 +230,12 @@ impl Labels {
             push_label_pair(&mut bytes, name, value);
         }
         bytes.extend_from_slice(&canonical[suffix_start..]);
-        Self::from_canonical_unchecked(&bytes)
+        Self::from_canonical_bytes_unchecked(&bytes)
     }
 
     /// Returns a copy without the label `name`.
     pub fn without_label(&self, name: &str) -> Self {
-        self.filter_by_name(|n| n != name)
+        self.filter_labels_by_name(|n| n != name)
     }
 }
 
@@ -460,7 +460,7 @@ mod tests {
         let labels = Labels::from_pairs([("job", "a"), ("__name__", "up"), ("zone", "")]).unwrap();
         assert_eq!(labels.iter().collect::<Vec<_>>(), [("__name__", "up"), ("job", "a")]);
         assert_eq!(labels.metric_name(), "up");
-        assert_eq!(Labels::from_canonical(labels.as_bytes()).unwrap(), labels);
+        assert_eq!(Labels::from_canonical_bytes(labels.as_bytes()).unwrap(), labels);
         assert_eq!(Labels::from_sorted_pairs(&labels), labels);
         assert_eq!((labels.get("job"), labels.get("zone")), (Some("a"), None));
     }
@@ -493,12 +493,12 @@ mod tests {
     fn repeated_and_empty_names_and_bad_bytes_are_errors() {
         assert_eq!(Labels::from_pairs([("a", "1"), ("a", "2")]), Err(LabelError::Duplicate("a".into())));
         assert_eq!(Labels::from_pairs([("", "1")]), Err(LabelError::EmptyName));
-        assert_eq!(Labels::from_canonical(&[3, b'a']), Err(LabelError::Truncated(0)));
+        assert_eq!(Labels::from_canonical_bytes(&[3, b'a']), Err(LabelError::Truncated(0)));
         assert_eq!(
-            Labels::from_canonical(&[1, b'b', 1, b'x', 1, b'a', 1, b'x']),
+            Labels::from_canonical_bytes(&[1, b'b', 1, b'x', 1, b'a', 1, b'x']),
             Err(LabelError::NotSorted("a".into()))
         );
-        assert_eq!(Labels::from_canonical(&[1, 0xff, 0]), Err(LabelError::NotUtf8(0)));
+        assert_eq!(Labels::from_canonical_bytes(&[1, 0xff, 0]), Err(LabelError::NotUtf8(0)));
     }
 
     #[test]

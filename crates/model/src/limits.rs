@@ -50,7 +50,7 @@ pub struct TenantLimits {
     pub max_label_value_length: u64,
     /// The number of active series allowed in each reserve, a separate quota for series that must
     /// be stored even at the series limits, such as rule output and `up`. 0 selects the default of
-    /// [`Self::reserve_size`].
+    /// [`Self::reserved_series_limit`].
     pub reserved_series: u64,
     /// The maximum number of metric metadata entries; 0 selects the default of
     /// [`Self::metadata_limit`].
@@ -119,7 +119,7 @@ impl TenantLimits {
 
     /// Returns the number of active series allowed in each reserve (the separate quotas for rule
     /// output, alert state and scrape reports); 0 if series are not limited.
-    pub fn reserve_size(&self) -> u64 {
+    pub fn reserved_series_limit(&self) -> u64 {
         self.configured_or_derived_limit(self.reserved_series, 1)
     }
 
@@ -155,8 +155,8 @@ impl TenantLimits {
 pub struct LimitUsage {
     /// The configuration key of the limit, such as `max_series`.
     pub key: String,
-    /// The metric, label set or series reserve that the usage refers to, if the limit applies to
-    /// several separately.
+    /// The metric name, label set or series reserve (such as the quota for rule output) that the
+    /// usage refers to, if the limit applies to each of them separately.
     pub scope: String,
     /// The tenant's current usage, in the unit of the limit.
     pub used: u64,
@@ -181,7 +181,7 @@ impl LimitTable {
 
     /// Returns the text by which nodes compare their limits. It omits keys that older nodes lack
     /// while these are unset, so that a rolling upgrade is not reported as drift.
-    pub fn comparable_text(&self) -> String {
+    pub fn drift_comparison_text(&self) -> String {
         let Self { defaults, overrides } = self;
         let overrides: Vec<String> = overrides
             .iter()
@@ -195,7 +195,7 @@ impl LimitTable {
     }
 }
 
-/// Formats one tenant's limits for [`LimitTable::comparable_text`]. Nodes of other versions compute
+/// Formats one tenant's limits for [`LimitTable::drift_comparison_text`]. Nodes of other versions compute
 /// the same text, so the field names in it must not change.
 fn format_comparable_limits(limits: &TenantLimits) -> String {
     let TenantLimits {
@@ -265,14 +265,14 @@ mod tests {
             max_label_names: 0, max_label_name_length: 0, max_label_value_length: 0, max_rule_groups: 2000, \
             max_rules_per_group: 2000, min_rule_interval: 1000, max_alerts: None, max_silences: None, \
             allowed_receiver_networks: [] }, overrides: {} }";
-        assert_eq!(LimitTable::default().comparable_text(), expected);
+        assert_eq!(LimitTable::default().drift_comparison_text(), expected);
     }
 
     #[test]
     fn reserved_series_and_metadata_limits_are_derived_from_max_series() {
         let sizes = |max_series, reserved_series| {
             let limits = TenantLimits { max_series, reserved_series, ..TenantLimits::default() };
-            (limits.reserve_size(), limits.metadata_limit())
+            (limits.reserved_series_limit(), limits.metadata_limit())
         };
         assert_eq!([sizes(0, 5), sizes(2, 0), sizes(2, 5)], [(0, 0), (20_000, 20_000), (5, 20_000)]);
         assert_eq!(sizes(2_000_000, 0), (2_000_000, 200_000));
@@ -321,6 +321,6 @@ mod tests {
             max_rules_per_group: 17, min_rule_interval: 18, max_alerts: Some(19), max_silences: Some(20), \
             allowed_receiver_networks: [(10.0.0.0, 8), (fd00::, 16)] }";
         let expected = format!("LimitTable {{ defaults: {text}, overrides: {{t: {text}, u: {text}}} }}");
-        assert_eq!(table.comparable_text(), expected);
+        assert_eq!(table.drift_comparison_text(), expected);
     }
 }

@@ -13,7 +13,7 @@ pub struct LogLimit(Mutex<(Option<Instant>, usize)>);
 impl LogLimit {
     /// Records `count` events. If a log line is due, returns the number of events since the
     /// previous line.
-    pub fn count_events_and_take_if_log_due(&self, count: usize, now: Instant) -> Option<usize> {
+    pub fn record_events_and_take_count_to_log(&self, count: usize, now: Instant) -> Option<usize> {
         let (last, unlogged) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *unlogged += count;
         last.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL).then(|| {

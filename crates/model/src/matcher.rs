@@ -61,7 +61,7 @@ impl Matcher {
     }
 
     /// Returns the comparison operator.
-    pub fn op(&self) -> MatchOp {
+    pub fn match_op(&self) -> MatchOp {
         self.op
     }
 

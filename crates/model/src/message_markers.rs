@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn message_markers_are_unchanged_from_earlier_versions() {
+    fn message_substrings_matched_by_peers_are_unchanged() {
         assert_eq!(NO_RESPONDER, "answers nothing about");
         assert_eq!(UNSUPPORTED_VERSION, " version ");
         assert_eq!(UNSENT_SAMPLES, " samples to send to remote write");

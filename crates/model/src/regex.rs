@@ -72,7 +72,10 @@ impl Regex {
             .nest_limit(NEST_LIMIT)
             .build()
             .map_err(|error| convert_compile_error(&error, pattern))?;
-        Ok(Self { plan: Arc::new(plan::build_plan(&tree)), engine: Arc::new(Engine::Text(engine)) })
+        Ok(Self {
+            plan: Arc::new(plan::choose_regex_matching_strategy(&tree)),
+            engine: Arc::new(Engine::Text(engine)),
+        })
     }
 
     /// Like [`Regex::compile_anchored`], but without capture groups: [`Regex::captures`] always
@@ -84,8 +87,8 @@ impl Regex {
         }
 
         let tree = syntax::parse(pattern)?;
-        let plan = Arc::new(plan::build_plan(&tree));
-        if !plan.needs_engine() {
+        let plan = Arc::new(plan::choose_regex_matching_strategy(&tree));
+        if !plan.needs_regex_engine() {
             return Ok(Self { plan, engine: Arc::new(Engine::None) });
         }
 
@@ -121,7 +124,7 @@ impl Regex {
 
     /// Whether the whole of `text` matches the regular expression.
     pub fn is_match(&self, text: &str) -> bool {
-        match (self.plan.match_without_engine(text), &*self.engine) {
+        match (self.plan.try_match_without_regex_engine(text), &*self.engine) {
             (Some(is_match), _) => is_match,
             (None, Engine::Bytes(engine)) => engine.is_match(text.as_bytes()),
             (None, Engine::Text(engine)) => engine.is_match(text),
@@ -132,7 +135,7 @@ impl Regex {
     /// Returns the capture groups if the whole of `text` matches.
     pub fn captures<'t>(&self, text: &'t str) -> Option<regex::Captures<'t>> {
         match &*self.engine {
-            Engine::Text(engine) if self.plan.match_without_engine(text) != Some(false) => {
+            Engine::Text(engine) if self.plan.try_match_without_regex_engine(text) != Some(false) => {
                 engine.captures(text)
             }
             _ => None,
@@ -140,7 +143,7 @@ impl Regex {
     }
 
     /// Returns all matching strings, sorted and deduplicated, if there are few enough to list.
-    pub fn set_matches(&self) -> Option<&[String]> {
+    pub fn matching_literal_set(&self) -> Option<&[String]> {
         self.plan.literal_set()
     }
 
@@ -150,8 +153,8 @@ impl Regex {
     }
 
     /// Whether every text matches, as with `.*`.
-    pub fn matches_all(&self) -> bool {
-        self.plan.matches_all()
+    pub fn matches_any_string(&self) -> bool {
+        self.plan.matches_every_string()
     }
 }
 

@@ -221,7 +221,7 @@ impl Rule {
     }
 
     /// Applies the rule to `labels`. Returns false if the label set is dropped.
-    pub fn apply(&self, labels: &mut LabelsBuilder) -> bool {
+    pub fn apply_to_labels(&self, labels: &mut LabelsBuilder) -> bool {
         let source = self.join_source_values(labels);
         let target = self.config.target_label.as_str();
         match self.config.action {
@@ -229,7 +229,7 @@ impl Rule {
             Action::Keep => return self.regex.is_match(&source),
             Action::DropEqual => return labels.get(target).unwrap_or("") != source,
             Action::KeepEqual => return labels.get(target).unwrap_or("") == source,
-            Action::Replace => self.apply_replace(&source, labels),
+            Action::Replace => self.apply_replace_action(&source, labels),
             Action::Lowercase => {
                 labels.set(target, &source.chars().map(to_simple_lowercase).collect::<String>());
             }
@@ -259,7 +259,7 @@ impl Rule {
         source
     }
 
-    fn apply_replace(&self, source: &str, labels: &mut LabelsBuilder) {
+    fn apply_replace_action(&self, source: &str, labels: &mut LabelsBuilder) {
         if let (Some(target), Some(value)) = (self.target.as_literal(), self.replacement.as_literal()) {
             if self.regex.is_match(source) && self.scheme.is_valid_label_name(target) {
                 labels.set(target, value);
@@ -308,7 +308,7 @@ impl Rule {
 /// Applies `rules` in order. Returns false, and skips the remaining rules, if the label set is
 /// dropped.
 pub fn relabel(rules: &[Rule], labels: &mut LabelsBuilder) -> bool {
-    rules.iter().all(|rule| rule.apply(labels))
+    rules.iter().all(|rule| rule.apply_to_labels(labels))
 }
 
 fn validate_config(config: &RelabelConfig, scheme: NameScheme) -> Result<(), RelabelError> {

@@ -102,7 +102,7 @@ impl StringSet {
     pub fn contains(&self, text: &str) -> bool {
         let hash = self.hasher.hash_one(text) as u32;
         self.table
-            .find(widen_hash(hash), |(stored_hash, index)| {
+            .find(widen_hash_to_64_bits(hash), |(stored_hash, index)| {
                 *stored_hash == hash && self.texts[*index as usize] == *text
             })
             .is_some()
@@ -136,7 +136,7 @@ fn compare_eight_bytes_at_a_time(mut a: &[u8], mut b: &[u8]) -> Ordering {
 
 /// Expands a stored 32-bit hash to the 64-bit hash that a table needs, spreading it over all bits.
 #[inline]
-pub fn widen_hash(hash: u32) -> u64 {
+pub fn widen_hash_to_64_bits(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
@@ -144,11 +144,12 @@ impl<S: AsRef<str>> Extend<S> for StringSet {
     fn extend<I: IntoIterator<Item = S>>(&mut self, added: I) {
         let Self { texts, table, hasher } = self;
         let added = added.into_iter();
-        // Reserve generously: more shards will follow, and growing moves all existing entries.
+        // Reserve generously: the strings of more shards will follow, and growing the hash table
+        // moves all existing entries.
         let incoming = added.size_hint().1.unwrap_or(0);
         if table.capacity() - table.len() < incoming {
             let additional = incoming.saturating_mul(8).min(MAX_RESERVED_STRINGS);
-            table.reserve(additional, |(hash, _)| widen_hash(*hash));
+            table.reserve(additional, |(hash, _)| widen_hash_to_64_bits(*hash));
             texts.spans.reserve(additional);
             texts.buffer.reserve(additional * TYPICAL_STRING_BYTES);
         }
@@ -158,7 +159,7 @@ impl<S: AsRef<str>> Extend<S> for StringSet {
             let is_match =
                 |(stored_hash, index): &(u32, u32)| *stored_hash == hash && texts[*index as usize] == *text;
             if let Entry::Vacant(entry) =
-                table.entry(widen_hash(hash), is_match, |(hash, _)| widen_hash(*hash))
+                table.entry(widen_hash_to_64_bits(hash), is_match, |(hash, _)| widen_hash_to_64_bits(*hash))
             {
                 entry.insert((hash, texts.len() as u32));
                 texts.push(text);

@@ -18,7 +18,7 @@ impl TimeRange {
     pub const ALL: Self = Self { after: i64::MIN, until: i64::MAX };
 
     /// Creates the range from `start` to `end`, both inclusive.
-    pub fn closed(start: i64, end: i64) -> Self {
+    pub fn from_inclusive_bounds(start: i64, end: i64) -> Self {
         Self { after: start.saturating_sub(1), until: end }
     }
 
@@ -41,26 +41,26 @@ pub struct StepGrid {
 
 impl StepGrid {
     /// Creates the grid of an instant query at `time`.
-    pub fn instant(time: i64) -> Self {
+    pub fn for_instant_query(time: i64) -> Self {
         Self { start: time, step: 1, count: 1 }
     }
 
     /// Creates the grid from `start` to at most `end` with a positive `step`. It has at least one
     /// step.
-    pub fn range(start: i64, end: i64, step: i64) -> Self {
+    pub fn for_range_query(start: i64, end: i64, step: i64) -> Self {
         let count = usize::try_from((end.saturating_sub(start)) / step).unwrap_or(0) + 1;
         Self { start, step, count }
     }
 
     /// Returns the time of step `index`.
     #[inline]
-    pub fn time_at(&self, index: usize) -> i64 {
+    pub fn time_at_step(&self, index: usize) -> i64 {
         self.start + index as i64 * self.step
     }
 
     /// Returns the last evaluation time.
-    pub fn end(&self) -> i64 {
-        self.time_at(self.count - 1)
+    pub fn last_step_time(&self) -> i64 {
+        self.time_at_step(self.count - 1)
     }
 }
 

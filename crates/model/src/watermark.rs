@@ -5,16 +5,18 @@ use std::collections::BTreeSet;
 
 use crate::{MatchOp, Matcher};
 
-/// The label whose matcher carries a watermark key. No series has this label, so the matcher
-/// selects all series.
+/// The label name of the matcher that carries the coordination store key of an aggregation's
+/// watermark. No series has this label, so the matcher selects all series.
 const KEY_LABEL: &str = "__watermark__";
 
-/// The progress of an aggregation, as retention needs it.
+/// The progress of an aggregation rule, which decides which of its input samples retention may
+/// delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watermark {
     /// The time in ms before which all inputs have been aggregated and the outputs stored.
     pub until: i64,
-    /// The names of the metrics that rules write. They never expire as inputs of the aggregation.
+    /// The names of the metrics that rules write. Retention never deletes them merely because they
+    /// are inputs of the aggregation.
     pub protected_names: BTreeSet<String>,
 }
 
@@ -45,13 +47,15 @@ impl Watermark {
         Some(Self { until: i64::from_le_bytes(*until), protected_names: names.collect::<Option<_>>()? })
     }
 
-    /// Returns the matcher that makes a retention rule wait for the watermark at `key`.
-    pub fn matcher_for_key(key: &str) -> Option<Matcher> {
+    /// Returns the matcher that makes a retention rule keep samples until an aggregation has
+    /// processed them, according to the watermark stored at `key`.
+    pub fn matcher_for_watermark_key(key: &str) -> Option<Matcher> {
         Matcher::new(KEY_LABEL, MatchOp::NotEqual, key).ok()
     }
 
-    /// Returns the watermark key of `matcher`, if it comes from [`Self::matcher_for_key`].
-    pub fn key_from_matcher(matcher: &Matcher) -> Option<&str> {
-        (matcher.name() == KEY_LABEL && matcher.op() == MatchOp::NotEqual).then(|| matcher.value())
+    /// Returns the watermark key of `matcher`, if it comes from
+    /// [`Self::matcher_for_watermark_key`].
+    pub fn watermark_key_from_matcher(matcher: &Matcher) -> Option<&str> {
+        (matcher.name() == KEY_LABEL && matcher.match_op() == MatchOp::NotEqual).then(|| matcher.value())
     }
 }

@@ -102,7 +102,7 @@ impl Wire for Labels {
     }
 
     fn read_from(input: &mut &[u8]) -> Option<Self> {
-        Labels::from_canonical(read_bytes(input)?).ok()
+        Labels::from_canonical_bytes(read_bytes(input)?).ok()
     }
 }
 

@@ -29,7 +29,8 @@ const ROUTE_FIELDS: [&str; 10] = [
 ];
 const MATCHER_FIELDS: [&str; 4] = ["matchType", "name", "regex", "value"];
 
-/// Returns the sections that `object` adds to the Alertmanager configuration.
+/// Returns the sections that the `AlertmanagerConfig` resource `object` adds to the Alertmanager
+/// configuration.
 pub(crate) fn convert_alertmanager_config(
     object: &Object,
     converter: &Converter<'_>,
@@ -145,7 +146,10 @@ fn convert_receiver(from: &Value, object: &Object, converter: &Converter<'_>) ->
     let mut receiver = Map::new();
     receiver.insert("name".into(), qualified_name(&from["name"], object));
     for (key, originals) in from.as_object().into_iter().flatten().filter(|(key, _)| *key != "name") {
-        let Some((key, mut integrations)) = converter.convert_field(key, originals)? else { continue };
+        let Some((key, mut integrations)) = converter.convert_kubernetes_field_to_config(key, originals)?
+        else {
+            continue;
+        };
         for (index, integration) in integrations.as_array_mut().into_iter().flatten().enumerate() {
             let Some(integration) = integration.as_object_mut() else { continue };
             rename_integration_fields(integration, &key);
@@ -185,8 +189,8 @@ fn rename_integration_fields(map: &mut Map<String, Value>, kind: &str) {
     }
 }
 
-/// Applies the operator's conversions that go beyond renaming. `original` is the integration as it
-/// appears in the object.
+/// Applies the Prometheus Operator's conversions of a receiver integration that go beyond renaming
+/// fields. `original` is the integration as it appears in the `AlertmanagerConfig` object.
 fn apply_operator_integration_fixups(map: &mut Map<String, Value>, original: &Value, kind: &str) {
     for key in URL_KEYS {
         if let Some(Value::String(url)) = map.get_mut(key) {
@@ -227,7 +231,8 @@ fn apply_operator_integration_fixups(map: &mut Map<String, Value>, original: &Va
 }
 
 fn convert_time_interval(from: &Value, object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
-    let mut intervals = converter.convert_value(from.get("timeIntervals").unwrap_or(&json!([])))?;
+    let mut intervals =
+        converter.convert_kubernetes_value_to_config(from.get("timeIntervals").unwrap_or(&json!([])))?;
     for interval in intervals.as_array_mut().into_iter().flatten() {
         for days in interval.get_mut("days_of_month").and_then(Value::as_array_mut).into_iter().flatten() {
             let start = days["start"].as_i64().unwrap_or(1);

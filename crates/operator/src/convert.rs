@@ -32,21 +32,21 @@ const LOWER_CASE_KEYS: [&str; 6] =
 pub(crate) struct Converter<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) secrets: &'a Secrets,
-    /// Whether the object may refer to files on this node.
+    /// Whether the Kubernetes object may refer to files on this node.
     pub(crate) allow_files: bool,
 }
 
 impl Converter<'_> {
     /// Converts the fields listed in `keys` that are set in `from`, and inserts them into `into`
     /// under their configuration file names.
-    pub(crate) fn copy_fields(
+    pub(crate) fn copy_kubernetes_fields_to_config(
         &self,
         from: &Value,
         keys: &[&str],
         into: &mut Map<String, Value>,
     ) -> Result<(), String> {
         for key in keys {
-            if let Some((name, value)) = self.convert_field(key, &from[*key])? {
+            if let Some((name, value)) = self.convert_kubernetes_field_to_config(key, &from[*key])? {
                 into.insert(name, value);
             }
         }
@@ -55,7 +55,11 @@ impl Converter<'_> {
 
     /// Converts a field of a Kubernetes object to a configuration key and value. Returns `None` if
     /// the value is unset.
-    pub(crate) fn convert_field(&self, key: &str, value: &Value) -> Result<Option<(String, Value)>, String> {
+    pub(crate) fn convert_kubernetes_field_to_config(
+        &self,
+        key: &str,
+        value: &Value,
+    ) -> Result<Option<(String, Value)>, String> {
         let name = to_snake_case(key);
         let name = RENAMED_KEYS.iter().find(|(from, _)| *from == name).map_or(name, |(_, to)| (*to).into());
         if !self.allow_files && (name.ends_with("_file") || name == "files") && !is_unset(value) {
@@ -78,24 +82,29 @@ impl Converter<'_> {
                 })
             }
             Value::Object(map) if USER_NAMED_MAP_KEYS.contains(&name.as_str()) => {
-                let values = map.iter().map(|(key, value)| Ok((key.clone(), self.convert_value(value)?)));
+                let values = map
+                    .iter()
+                    .map(|(key, value)| Ok((key.clone(), self.convert_kubernetes_value_to_config(value)?)));
                 Value::Object(values.collect::<Result<_, String>>()?)
             }
-            value => self.convert_value(value)?,
+            value => self.convert_kubernetes_value_to_config(value)?,
         };
         Ok((!is_unset(&value)).then_some((name, value)))
     }
 
     /// Converts a value recursively, replacing secret references with their contents.
-    pub(crate) fn convert_value(&self, value: &Value) -> Result<Value, String> {
+    pub(crate) fn convert_kubernetes_value_to_config(&self, value: &Value) -> Result<Value, String> {
         match value {
-            Value::Array(items) => items.iter().map(|item| self.convert_value(item)).collect(),
+            Value::Array(items) => {
+                items.iter().map(|item| self.convert_kubernetes_value_to_config(item)).collect()
+            }
             Value::Object(map) => {
-                if let Some(text) = self.resolve_reference(map)? {
+                if let Some(text) = self.resolve_secret_or_config_map_reference(map)? {
                     return Ok(text);
                 }
-                let entries =
-                    map.iter().filter_map(|(key, value)| self.convert_field(key, value).transpose());
+                let entries = map.iter().filter_map(|(key, value)| {
+                    self.convert_kubernetes_field_to_config(key, value).transpose()
+                });
                 Ok(Value::Object(entries.collect::<Result<_, String>>()?))
             }
             other => Ok(other.clone()),
@@ -104,7 +113,10 @@ impl Converter<'_> {
 
     /// Returns the referenced text if `map` is a reference to a Secret or ConfigMap key, and
     /// otherwise `None`. An empty reference, or an optional one to a missing key, yields null.
-    fn resolve_reference(&self, map: &Map<String, Value>) -> Result<Option<Value>, String> {
+    fn resolve_secret_or_config_map_reference(
+        &self,
+        map: &Map<String, Value>,
+    ) -> Result<Option<Value>, String> {
         let (store, reference) = match (map.get("secret"), map.get("configMap")) {
             (Some(Value::Object(secret)), None) if map.len() == 1 => (SecretKind::Secret, secret),
             (None, Some(Value::Object(config_map))) if map.len() == 1 => (SecretKind::ConfigMap, config_map),

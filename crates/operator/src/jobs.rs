@@ -6,8 +6,10 @@ use serde_json::{Map, Value, json};
 use crate::Object;
 use crate::convert::Converter;
 use crate::relabel::{
-    convert_relabelings, copy_label_if_set_rule, copy_label_rule, drop_terminated_pods_rule, format_selector,
-    keep_matching_targets_rule, sanitize_label_name, save_job_name_rule, selector_rules, set_label_rule,
+    convert_relabelings, format_selector, relabel_rule_copying_label, relabel_rule_copying_nonempty_label,
+    relabel_rule_dropping_terminated_pods, relabel_rule_keeping_matching_targets,
+    relabel_rule_saving_job_name, relabel_rule_setting_label, relabel_rules_from_label_selector,
+    sanitize_label_name,
 };
 
 /// The fields that configure the HTTP client and its authentication, in any kind of object.
@@ -63,10 +65,10 @@ pub(crate) fn convert_service_monitor(
 
     let mut jobs = build_endpoint_jobs(object, converter, "endpoints", role, |endpoint, rules| {
         if !has_role_selector(spec) {
-            rules.extend(selector_rules(&spec["selector"], "service")?);
+            rules.extend(relabel_rules_from_label_selector(&spec["selector"], "service")?);
         }
         if let Some(port) = non_empty_text(&endpoint["port"]) {
-            rules.push(keep_matching_targets_rule(&format!("{prefix}_port_name"), &port));
+            rules.push(relabel_rule_keeping_matching_targets(&format!("{prefix}_port_name"), &port));
         } else {
             rules.extend(container_port_rule(&endpoint["targetPort"]));
         }
@@ -84,10 +86,10 @@ pub(crate) fn convert_service_monitor(
             ("pod_name", "pod"),
             ("pod_container_name", "container"),
         ] {
-            rules.push(copy_label_rule(&format!("__meta_kubernetes_{source}"), label));
+            rules.push(relabel_rule_copying_label(&format!("__meta_kubernetes_{source}"), label));
         }
         if endpoint["filterRunning"] != json!(false) {
-            rules.push(drop_terminated_pods_rule());
+            rules.push(relabel_rule_dropping_terminated_pods());
         }
 
         add_target_label_rules(&spec["targetLabels"], "service", rules);
@@ -112,30 +114,32 @@ pub(crate) fn convert_pod_monitor(object: &Object, converter: &Converter<'_>) ->
     let spec = &object.spec;
     build_endpoint_jobs(object, converter, "podMetricsEndpoints", "pod", |endpoint, rules| {
         if endpoint["filterRunning"] != json!(false) {
-            rules.push(drop_terminated_pods_rule());
+            rules.push(relabel_rule_dropping_terminated_pods());
         }
         if !has_role_selector(spec) {
-            rules.extend(selector_rules(&spec["selector"], "pod")?);
+            rules.extend(relabel_rules_from_label_selector(&spec["selector"], "pod")?);
         }
 
         let number = non_empty_text(&endpoint["portNumber"]).filter(|number| number != "0");
         rules.extend(match (non_empty_text(&endpoint["port"]), number) {
-            (Some(name), _) => {
-                Some(keep_matching_targets_rule("__meta_kubernetes_pod_container_port_name", &name))
-            }
-            (None, Some(number)) => {
-                Some(keep_matching_targets_rule("__meta_kubernetes_pod_container_port_number", &number))
-            }
+            (Some(name), _) => Some(relabel_rule_keeping_matching_targets(
+                "__meta_kubernetes_pod_container_port_name",
+                &name,
+            )),
+            (None, Some(number)) => Some(relabel_rule_keeping_matching_targets(
+                "__meta_kubernetes_pod_container_port_number",
+                &number,
+            )),
             (None, None) => container_port_rule(&endpoint["targetPort"]),
         });
 
         for (source, label) in
             [("namespace", "namespace"), ("pod_container_name", "container"), ("pod_name", "pod")]
         {
-            rules.push(copy_label_rule(&format!("__meta_kubernetes_{source}"), label));
+            rules.push(relabel_rule_copying_label(&format!("__meta_kubernetes_{source}"), label));
         }
         add_target_label_rules(&spec["podTargetLabels"], "pod", rules);
-        rules.push(set_label_rule("job", &format!("{}/{}", object.namespace, object.name)));
+        rules.push(relabel_rule_setting_label("job", &format!("{}/{}", object.namespace, object.name)));
         add_job_label_rule(spec, "pod", rules);
         Ok(())
     })
@@ -148,19 +152,19 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
     let url = non_empty_text(&prober["url"])
         .ok_or("prober.url is missing: the address of the prober, without a scheme")?;
 
-    let mut job = new_job(object, "probe", None, spec, converter)?;
-    converter.copy_fields(
+    let mut job = new_scrape_job(object, "probe", None, spec, converter)?;
+    converter.copy_kubernetes_fields_to_config(
         prober,
         &["noProxy", "proxyConnectHeader", "proxyFromEnvironment", "proxyUrl", "scheme"],
         &mut job,
     )?;
-    converter.copy_fields(spec, &CLIENT_FIELDS, &mut job)?;
-    converter.copy_fields(spec, &["scrapeTimeout"], &mut job)?;
+    converter.copy_kubernetes_fields_to_config(spec, &CLIENT_FIELDS, &mut job)?;
+    converter.copy_kubernetes_fields_to_config(spec, &["scrapeTimeout"], &mut job)?;
     job.insert(
         "metrics_path".into(),
         non_empty_text(&prober["path"]).unwrap_or_else(|| "/probe".into()).into(),
     );
-    insert_if_set(&mut job, "scrape_interval", &spec["interval"]);
+    set_job_field_if_non_empty(&mut job, "scrape_interval", &spec["interval"]);
 
     let mut params = Job::new();
     for param in spec["params"].as_array().into_iter().flatten() {
@@ -171,9 +175,9 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
     }
     job.insert("params".into(), Value::Object(params));
 
-    let mut rules = vec![save_job_name_rule()];
+    let mut rules = vec![relabel_rule_saving_job_name()];
     if let Some(name) = non_empty_text(&spec["jobName"]) {
-        rules.push(set_label_rule("job", &name));
+        rules.push(relabel_rule_setting_label("job", &name));
     }
 
     let static_config = &spec["targets"]["staticConfig"];
@@ -185,23 +189,23 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
             "static_configs".into(),
             json!([{ "targets": static_config["static"], "labels": labels }]),
         );
-        rules.push(copy_label_rule("__address__", "__param_target"));
+        rules.push(relabel_rule_copying_label("__address__", "__param_target"));
     } else if ingress.is_object() {
-        rules.extend(selector_rules(&ingress["selector"], "ingress")?);
+        rules.extend(relabel_rules_from_label_selector(&ingress["selector"], "ingress")?);
         job.insert("kubernetes_sd_configs".into(), kubernetes_sd_configs(object, ingress, "ingress")?);
         rules.push(json!({
             "source_labels": ["__meta_kubernetes_ingress_scheme", "__address__", "__meta_kubernetes_ingress_path"],
             "regex": "(.+);(.+);(.+)", "target_label": "__param_target", "replacement": "${1}://${2}${3}",
         }));
-        rules.push(copy_label_rule("__meta_kubernetes_namespace", "namespace"));
-        rules.push(copy_label_rule("__meta_kubernetes_ingress_name", "ingress"));
-        rules.push(copy_label_rule("__address__", "__tmp_ingress_address"));
+        rules.push(relabel_rule_copying_label("__meta_kubernetes_namespace", "namespace"));
+        rules.push(relabel_rule_copying_label("__meta_kubernetes_ingress_name", "ingress"));
+        rules.push(relabel_rule_copying_label("__address__", "__tmp_ingress_address"));
     } else {
         return Err("targets has neither staticConfig nor ingress".into());
     }
 
-    rules.push(copy_label_rule("__param_target", "instance"));
-    rules.push(set_label_rule("__address__", &url));
+    rules.push(relabel_rule_copying_label("__param_target", "instance"));
+    rules.push(relabel_rule_setting_label("__address__", &url));
     rules.extend(convert_relabelings(if static_config.is_object() {
         &static_config["relabelingConfigs"]
     } else {
@@ -214,11 +218,11 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
 /// files.
 pub(crate) fn convert_scrape_config(object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
     let spec = &object.spec;
-    let mut job = new_job(object, "scrapeConfig", None, &Value::Null, converter)?;
+    let mut job = new_scrape_job(object, "scrapeConfig", None, &Value::Null, converter)?;
     let handled_separately = ["jobName", "metricRelabelings", "relabelings", "scrapeClass"];
     for (key, value) in spec.as_object().into_iter().flatten() {
         if !handled_separately.contains(&key.as_str()) {
-            job.extend(converter.convert_field(key, value)?);
+            job.extend(converter.convert_kubernetes_field_to_config(key, value)?);
         }
     }
 
@@ -229,9 +233,9 @@ pub(crate) fn convert_scrape_config(object: &Object, converter: &Converter<'_>) 
         config.remove("authorization");
     }
 
-    let mut rules = vec![save_job_name_rule()];
+    let mut rules = vec![relabel_rule_saving_job_name()];
     if let Some(name) = non_empty_text(&spec["jobName"]) {
-        rules.push(set_label_rule("job", &name));
+        rules.push(relabel_rule_setting_label("job", &name));
     }
     rules.extend(convert_relabelings(&spec["relabelings"]));
     Ok(add_relabel_configs(job, rules, &spec["metricRelabelings"]))
@@ -248,17 +252,17 @@ fn build_endpoint_jobs(
 ) -> Result<Vec<Value>, String> {
     let kind = if role == "pod" { "podMonitor" } else { "serviceMonitor" };
     let jobs = object.spec[key].as_array().into_iter().flatten().enumerate().map(|(index, endpoint)| {
-        let mut job = new_job(object, kind, Some(index), &object.spec, converter)?;
-        converter.copy_fields(endpoint, &ENDPOINT_FIELDS, &mut job)?;
-        converter.copy_fields(endpoint, &CLIENT_FIELDS, &mut job)?;
-        insert_if_set(&mut job, "scrape_interval", &endpoint["interval"]);
-        insert_if_set(&mut job, "metrics_path", &endpoint["path"]);
+        let mut job = new_scrape_job(object, kind, Some(index), &object.spec, converter)?;
+        converter.copy_kubernetes_fields_to_config(endpoint, &ENDPOINT_FIELDS, &mut job)?;
+        converter.copy_kubernetes_fields_to_config(endpoint, &CLIENT_FIELDS, &mut job)?;
+        set_job_field_if_non_empty(&mut job, "scrape_interval", &endpoint["interval"]);
+        set_job_field_if_non_empty(&mut job, "metrics_path", &endpoint["path"]);
         job.insert("kubernetes_sd_configs".into(), kubernetes_sd_configs(object, &object.spec, role)?);
 
-        let mut rules = vec![save_job_name_rule()];
+        let mut rules = vec![relabel_rule_saving_job_name()];
         add_target_rules(endpoint, &mut rules)?;
         let port = non_empty_text(&endpoint["port"]).or_else(|| non_empty_text(&endpoint["targetPort"]));
-        rules.extend(port.map(|port| set_label_rule("endpoint", &port)));
+        rules.extend(port.map(|port| relabel_rule_setting_label("endpoint", &port)));
         rules.extend(convert_relabelings(&endpoint["relabelings"]));
         Ok(add_relabel_configs(job, rules, &endpoint["metricRelabelings"]))
     });
@@ -266,7 +270,7 @@ fn build_endpoint_jobs(
 }
 
 /// Creates a scrape job with its name and the [`SHARED_JOB_FIELDS`] of `spec`.
-fn new_job(
+fn new_scrape_job(
     object: &Object,
     kind: &str,
     index: Option<usize>,
@@ -282,7 +286,7 @@ fn new_job(
     let index = index.map_or(String::new(), |index| format!("/{index}"));
     let mut job = Job::new();
     job.insert("job_name".into(), format!("{kind}/{}/{}{index}", object.namespace, object.name).into());
-    converter.copy_fields(spec, &SHARED_JOB_FIELDS, &mut job)?;
+    converter.copy_kubernetes_fields_to_config(spec, &SHARED_JOB_FIELDS, &mut job)?;
     Ok(job)
 }
 
@@ -327,14 +331,17 @@ fn has_role_selector(spec: &Value) -> bool {
 fn add_target_label_rules(names: &Value, object: &str, rules: &mut Vec<Value>) {
     for name in names.as_array().into_iter().flatten().filter_map(Value::as_str) {
         let name = sanitize_label_name(name);
-        rules.push(copy_label_if_set_rule(&format!("__meta_kubernetes_{object}_label_{name}"), &name));
+        rules.push(relabel_rule_copying_nonempty_label(
+            &format!("__meta_kubernetes_{object}_label_{name}"),
+            &name,
+        ));
     }
 }
 
 /// Adds a rule that takes the `job` label from the label that `jobLabel` names, if it is set.
 fn add_job_label_rule(spec: &Value, object: &str, rules: &mut Vec<Value>) {
     if let Some(label) = non_empty_text(&spec["jobLabel"]) {
-        rules.push(copy_label_if_set_rule(
+        rules.push(relabel_rule_copying_nonempty_label(
             &format!("__meta_kubernetes_{object}_label_{}", sanitize_label_name(&label)),
             "job",
         ));
@@ -346,10 +353,13 @@ fn add_job_label_rule(spec: &Value, object: &str, rules: &mut Vec<Value>) {
 fn container_port_rule(port: &Value) -> Option<Value> {
     let attribute = if port.is_number() { "number" } else { "name" };
     let port = non_empty_text(port).filter(|port| port != "0")?;
-    Some(keep_matching_targets_rule(&format!("__meta_kubernetes_pod_container_port_{attribute}"), &port))
+    Some(relabel_rule_keeping_matching_targets(
+        &format!("__meta_kubernetes_pod_container_port_{attribute}"),
+        &port,
+    ))
 }
 
-fn insert_if_set(job: &mut Job, key: &str, value: &Value) {
+fn set_job_field_if_non_empty(job: &mut Job, key: &str, value: &Value) {
     if let Some(text) = non_empty_text(value) {
         job.insert(key.into(), text.into());
     }

@@ -3,36 +3,36 @@
 
 use serde_json::{Map, Value, json};
 
-/// Returns the operator's first rule of every job, which saves the original job name in a temporary
-/// label.
-pub(crate) fn save_job_name_rule() -> Value {
+/// Returns the relabelling rule that the Prometheus Operator puts first in every job. It saves the
+/// original job name in a temporary label.
+pub(crate) fn relabel_rule_saving_job_name() -> Value {
     json!({ "source_labels": ["job"], "target_label": "__tmp_prometheus_job_name" })
 }
 
 /// Returns a relabelling rule that copies the label `source` to `target`, unless `source` is empty.
-pub(crate) fn copy_label_if_set_rule(source: &str, target: &str) -> Value {
+pub(crate) fn relabel_rule_copying_nonempty_label(source: &str, target: &str) -> Value {
     json!({ "source_labels": [source], "target_label": target, "regex": "(.+)", "replacement": "${1}" })
 }
 
 /// Returns a relabelling rule that copies the label `source` to `target`, even if `source` is
 /// empty.
-pub(crate) fn copy_label_rule(source: &str, target: &str) -> Value {
+pub(crate) fn relabel_rule_copying_label(source: &str, target: &str) -> Value {
     json!({ "source_labels": [source], "target_label": target })
 }
 
 /// Returns a relabelling rule that sets the label `target` to the constant `text`.
-pub(crate) fn set_label_rule(target: &str, text: &str) -> Value {
+pub(crate) fn relabel_rule_setting_label(target: &str, text: &str) -> Value {
     // Escape dollar signs, which refer to capture groups in a replacement.
     json!({ "target_label": target, "replacement": text.replace('$', "$$") })
 }
 
 /// Returns a relabelling rule that drops terminated pods.
-pub(crate) fn drop_terminated_pods_rule() -> Value {
+pub(crate) fn relabel_rule_dropping_terminated_pods() -> Value {
     json!({ "action": "drop", "source_labels": ["__meta_kubernetes_pod_phase"], "regex": "(Failed|Succeeded)" })
 }
 
 /// Returns a rule that keeps only the targets whose `source` label matches `text`.
-pub(crate) fn keep_matching_targets_rule(source: &str, text: &str) -> Value {
+pub(crate) fn relabel_rule_keeping_matching_targets(source: &str, text: &str) -> Value {
     json!({ "action": "keep", "source_labels": [source], "regex": text })
 }
 
@@ -45,7 +45,10 @@ pub(crate) fn sanitize_label_name(name: &str) -> String {
 
 /// Returns rules that keep the targets whose `object` (`service`, `pod` or `ingress`) matches the
 /// label `selector`.
-pub(crate) fn selector_rules(selector: &Value, object: &str) -> Result<Vec<Value>, String> {
+pub(crate) fn relabel_rules_from_label_selector(
+    selector: &Value,
+    object: &str,
+) -> Result<Vec<Value>, String> {
     let present = |key: &str| format!("__meta_kubernetes_{object}_labelpresent_{}", sanitize_label_name(key));
     let one_of = |action: &str, key: &str, values: &str| {
         let label = format!("__meta_kubernetes_{object}_label_{}", sanitize_label_name(key));
@@ -92,7 +95,8 @@ pub(crate) fn format_selector(selector: &Value) -> Result<String, String> {
     Ok(terms.join(","))
 }
 
-/// Converts the relabelling rules that an object defines, keeping their order.
+/// Converts the relabelling rules of a Prometheus Operator object to Prometheus's format, keeping
+/// their order.
 pub(crate) fn convert_relabelings(rules: &Value) -> Vec<Value> {
     let keys = [
         ("sourceLabels", "source_labels"),

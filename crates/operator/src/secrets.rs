@@ -31,7 +31,7 @@ impl Secrets {
 
     /// Returns and clears the Secrets and ConfigMaps that a conversion looked up but that are not
     /// loaded yet.
-    pub fn take_missing_references(&mut self) -> BTreeSet<SecretRef> {
+    pub fn take_missing_secret_refs(&mut self) -> BTreeSet<SecretRef> {
         std::mem::take(self.missing.get_mut())
     }
 

@@ -296,14 +296,14 @@ fn unloaded_secrets_are_requested_and_missing_keys_are_reported() {
     monitor("k").convert_to_config(&secrets, true, None).unwrap();
     let reference = (SecretKind::Secret, "shop".to_owned(), "later".to_owned());
     assert_eq!(
-        secrets.take_missing_references().into_iter().collect::<Vec<_>>(),
+        secrets.take_missing_secret_refs().into_iter().collect::<Vec<_>>(),
         std::slice::from_ref(&reference)
     );
 
     secrets.insert(reference.clone(), Ok(BTreeMap::from([("k".into(), "v".into())])));
     assert!(
         monitor("k").convert_to_config(&secrets, true, None).is_ok()
-            && secrets.take_missing_references().is_empty()
+            && secrets.take_missing_secret_refs().is_empty()
     );
     let error = monitor("other").convert_to_config(&secrets, true, None).unwrap_err();
     assert_eq!(error, "\"later\" in namespace \"shop\" has no key \"other\"");

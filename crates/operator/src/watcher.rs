@@ -48,7 +48,7 @@ pub struct OperatorConfig {
     pub access: Access,
     /// The Kubernetes namespaces to select Operator objects from; empty means all namespaces.
     pub namespaces: Vec<String>,
-    /// A Kubernetes label selector for the objects; empty = all.
+    /// A Kubernetes label selector for the Prometheus Operator objects; empty selects all.
     pub selector: String,
     /// Whether Prometheus Operator objects may refer to files on the node that reads them.
     pub allow_files: bool,
@@ -62,7 +62,7 @@ pub struct Operator {
     kinds: &'static [Kind],
     /// Shares Kubernetes watches with service discovery.
     discovery: discovery::Context,
-    /// The operator section of the active configuration.
+    /// The section of the active configuration that selects Prometheus Operator objects.
     config: watch::Sender<Option<OperatorConfig>>,
     objects: Mutex<ConvertedObjects>,
     /// The Prometheus Operator objects that were skipped when the configuration was last loaded,
@@ -87,10 +87,10 @@ impl Operator {
         Self { kinds, discovery, config, objects, rejected, secret_cache, object_counts }
     }
 
-    /// Passes each converted object, with its title, to `add_object`. An object that is invalid, or
-    /// that `add_object` rejects, is skipped and logged. Without a `config`, all objects are
-    /// forgotten.
-    pub fn merge_objects(
+    /// Passes each converted Prometheus Operator object, with its display name, to `add_object`. An
+    /// object that is invalid, or that `add_object` rejects, is skipped and logged. Without a
+    /// `config`, all objects are forgotten.
+    pub fn merge_operator_objects_into_config(
         &self,
         config: Option<&OperatorConfig>,
         mut add_object: impl FnMut(&str, ConvertedObject, &Access) -> Result<(), String>,
@@ -168,7 +168,7 @@ impl Operator {
     ) -> Infallible {
         tokio::select! {
             never = Box::pin(self.reload_on_object_changes(reload)) => never,
-            never = Box::pin(events::publish_rejections(&self.rejected, &self.config)) => never,
+            never = Box::pin(events::publish_rejected_object_events(&self.rejected, &self.config)) => never,
         }
     }
 
@@ -190,7 +190,8 @@ impl Operator {
             tokio::select! {
                 converted = next => {
                     *self.objects.lock() = converted;
-                    // The result can be ignored, because the reload callback logs and counts it.
+                    // The result of the configuration reload can be ignored, because the `reload`
+                    // callback logs and counts it.
                     let _ = reload().await;
                 }
                 // Waiting for a configuration change cannot fail, because the channel's sender
@@ -209,7 +210,8 @@ impl Operator {
     ) -> ConvertedObjects {
         loop {
             if let Some(watch) = active_watch {
-                let is_change = tokio::time::timeout(REFRESH_INTERVAL, watch.wait_for_change()).await.is_ok();
+                let is_change =
+                    tokio::time::timeout(REFRESH_INTERVAL, watch.wait_for_object_change()).await.is_ok();
                 if is_change {
                     tokio::time::sleep(DEBOUNCE_DELAY).await;
                 }
@@ -224,10 +226,11 @@ impl Operator {
 
             match started {
                 Ok(watch) => {
-                    if active_watch.is_none() && watch.served_kinds().is_empty() {
+                    if active_watch.is_none() && watch.served_kubernetes_kinds().is_empty() {
                         tracing::warn!("the Kubernetes cluster has no Prometheus Operator objects yet");
                     }
-                    let converted = self.convert_objects(active_watch.insert(watch), config).await;
+                    let converted =
+                        self.convert_operator_objects_to_config(active_watch.insert(watch), config).await;
                     if converted != *self.objects.lock() {
                         return converted;
                     }
@@ -240,9 +243,13 @@ impl Operator {
         }
     }
 
-    /// Converts the current objects to configuration. Secrets that fail to load keep their last
-    /// values.
-    async fn convert_objects(&self, watch: &Watch, config: &OperatorConfig) -> ConvertedObjects {
+    /// Converts the watched Prometheus Operator objects to configuration. Secrets that fail to load
+    /// keep their last values.
+    async fn convert_operator_objects_to_config(
+        &self,
+        watch: &Watch,
+        config: &OperatorConfig,
+    ) -> ConvertedObjects {
         let kind_of =
             |resource: CustomKind| self.kinds.iter().copied().find(|kind| kind.api_resource() == resource);
         let found = watch.snapshot_objects().into_iter().filter_map(
@@ -264,7 +271,7 @@ impl Operator {
             });
             let converted = converted.collect();
 
-            let wanted = secrets.take_missing_references();
+            let wanted = secrets.take_missing_secret_refs();
             if wanted.is_empty() {
                 return converted;
             }

@@ -14,7 +14,7 @@ use crate::quote::quote;
 
 /// Type-checks `expr`, which was parsed from `text` without syntax errors.
 pub(crate) fn type_check(text: &str, expr: &mut Expr, diagnostics: &mut Diagnostics) {
-    Checker { text, diagnostics }.check_expr(expr);
+    Checker { text, diagnostics }.type_check_expr(expr);
 }
 
 struct Checker<'a> {
@@ -34,22 +34,22 @@ struct PendingBinary<'e> {
 }
 
 impl Checker<'_> {
-    fn check_expr(&mut self, expr: &mut Expr) -> ValueType {
+    fn type_check_expr(&mut self, expr: &mut Expr) -> ValueType {
         let span = expr.span;
         match &mut expr.kind {
             ExprKind::Number { .. } => ValueType::Scalar,
             ExprKind::String(_) | ExprKind::Bytes(_) => ValueType::String,
             ExprKind::Selector(selector) => {
-                self.check_selector(selector, span, false);
+                self.validate_selector_matchers(selector, span, false);
                 ValueType::Vector
             }
             ExprKind::Matrix(matrix) => {
-                self.check_selector(&matrix.selector, matrix.selector_span, false);
+                self.validate_selector_matchers(&matrix.selector, matrix.selector_span, false);
                 ValueType::Matrix
             }
-            ExprKind::Paren(inner) => self.check_expr(inner),
+            ExprKind::Paren(inner) => self.type_check_expr(inner),
             ExprKind::Unary(_, inner) => {
-                let got = self.check_expr(inner);
+                let got = self.type_check_expr(inner);
                 if !matches!(got, ValueType::Scalar | ValueType::Vector) {
                     let got = quote(got.name_in_messages());
                     let message = format!(
@@ -60,7 +60,7 @@ impl Checker<'_> {
                 got
             }
             ExprKind::Subquery(subquery) => {
-                let got = self.check_expr(&mut subquery.expr);
+                let got = self.type_check_expr(&mut subquery.expr);
                 if got != ValueType::Vector {
                     let message =
                         format!("subquery is only allowed on instant vector, got {} instead", got.as_str());
@@ -69,26 +69,26 @@ impl Checker<'_> {
                 ValueType::Matrix
             }
             ExprKind::Aggregate(aggregate) => {
-                self.expect_type(&mut aggregate.expr, ValueType::Vector, "aggregation expression");
+                self.check_expr_has_type(&mut aggregate.expr, ValueType::Vector, "aggregation expression");
                 if let Some(param) = &mut aggregate.param {
                     let expected = match aggregate.op {
                         AggregateOp::CountValues => ValueType::String,
                         _ => ValueType::Scalar,
                     };
-                    self.expect_type(param, expected, "aggregation parameter");
+                    self.check_expr_has_type(param, expected, "aggregation parameter");
                 }
                 ValueType::Vector
             }
-            ExprKind::Binary(_) => self.check_binary_chain(expr),
+            ExprKind::Binary(_) => self.type_check_binary_operator_chain(expr),
             ExprKind::Call(call) => {
-                self.check_call(call, span);
+                self.type_check_function_call(call, span);
                 call.function.returns
             }
         }
     }
 
-    fn expect_type(&mut self, expr: &mut Expr, expected: ValueType, context: &str) {
-        let got = self.check_expr(expr);
+    fn check_expr_has_type(&mut self, expr: &mut Expr, expected: ValueType, context: &str) {
+        let got = self.type_check_expr(expr);
         if got != expected {
             let message = format!(
                 "expected type {} in {context}, got {}",
@@ -99,7 +99,7 @@ impl Checker<'_> {
         }
     }
 
-    fn check_selector(&mut self, selector: &Selector, span: Span, may_be_empty: bool) {
+    fn validate_selector_matchers(&mut self, selector: &Selector, span: Span, may_be_empty: bool) {
         if !selector.name.is_empty() {
             let explicit_matchers = selector.matchers.len().saturating_sub(1);
             for matcher in selector.matchers[..explicit_matchers].iter().filter(|m| m.name() == METRIC_NAME) {
@@ -115,7 +115,7 @@ impl Checker<'_> {
 
     /// Checks a binary operation. Left-nested chains, which can be long, are walked without
     /// recursion, innermost first.
-    fn check_binary_chain(&mut self, mut expr: &mut Expr) -> ValueType {
+    fn type_check_binary_operator_chain(&mut self, mut expr: &mut Expr) -> ValueType {
         let mut operations = Vec::new();
         while let Expr { kind: ExprKind::Binary(binary), span } = expr {
             let Binary { op, lhs, rhs, matching, return_bool } = &mut **binary;
@@ -131,18 +131,18 @@ impl Checker<'_> {
             expr = lhs;
         }
 
-        let mut got = self.check_expr(expr);
+        let mut got = self.type_check_expr(expr);
         while let Some(operation) = operations.pop() {
-            got = self.check_binary_operation(operation, got);
+            got = self.type_check_binary_operation(operation, got);
         }
         got
     }
 
     /// Checks one binary operation whose left operand has already been checked and has the type
     /// `left`.
-    fn check_binary_operation(&mut self, operation: PendingBinary<'_>, left: ValueType) -> ValueType {
+    fn type_check_binary_operation(&mut self, operation: PendingBinary<'_>, left: ValueType) -> ValueType {
         let PendingBinary { op, left_span, rhs, matching, return_bool, span } = operation;
-        let right = self.check_expr(rhs);
+        let right = self.type_check_expr(rhs);
         let operator = self.operator_span(left_span, rhs.span);
 
         if return_bool && !op.is_comparison() {
@@ -214,7 +214,7 @@ impl Checker<'_> {
         Span { start, end: right.start.max(start) }
     }
 
-    fn check_call(&mut self, call: &mut Call, span: Span) {
+    fn type_check_function_call(&mut self, call: &mut Call, span: Span) {
         let function = call.function;
         let name = quote(function.name);
         let declared = function.args.len();
@@ -240,7 +240,7 @@ impl Checker<'_> {
 
         let is_info = function.name == "info";
         if let (true, Some(labels)) = (is_info, call.args.get(1)) {
-            self.check_info_selector(labels, span);
+            self.validate_info_function_selector(labels, span);
         }
 
         for (index, arg) in call.args.iter_mut().enumerate() {
@@ -252,10 +252,10 @@ impl Checker<'_> {
             let arg_span = arg.span;
             let got = match &arg.kind {
                 ExprKind::Selector(selector) if is_info && index == 1 => {
-                    self.check_selector(selector, arg_span, true);
+                    self.validate_selector_matchers(selector, arg_span, true);
                     ValueType::Vector
                 }
-                _ => self.check_expr(arg),
+                _ => self.type_check_expr(arg),
             };
             if got != *type_ {
                 let message = format!(
@@ -269,7 +269,7 @@ impl Checker<'_> {
     }
 
     /// Checks the second argument of `info`, which must be a selector without a metric name.
-    fn check_info_selector(&mut self, labels: &Expr, call_span: Span) {
+    fn validate_info_function_selector(&mut self, labels: &Expr, call_span: Span) {
         let got = labels.value_type();
         if got != ValueType::Vector {
             let message = format!(

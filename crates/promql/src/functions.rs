@@ -35,15 +35,15 @@ pub struct Function {
     pub returns: ValueType,
     /// Whether the function needs the feature `promql-experimental-functions`.
     pub experimental: bool,
-    /// The computation that the function performs.
+    /// The computation that the PromQL function performs.
     pub action: Action,
     /// Whether the result depends on the evaluation time.
     pub time_dependence: TimeDependence,
-    /// The data that the function needs together on one node.
+    /// The series and samples that must be on one node to evaluate the PromQL function.
     pub scope: Scope,
 }
 
-/// The computation that a function performs.
+/// The computation that a PromQL function performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Maps each float to a float.
@@ -131,9 +131,9 @@ pub enum Scope {
     /// The function rewrites labels, and needs the series that end up with the same labels
     /// together.
     NewLabels,
-    /// The function reads no series, but creates one.
+    /// The PromQL function creates a series without reading any.
     NewSeries,
-    /// The function needs info series that its argument does not select.
+    /// The PromQL function also needs info metrics, which its argument does not select.
     InfoSeries,
 }
 

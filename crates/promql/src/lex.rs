@@ -167,7 +167,7 @@ impl<'a> Lexer<'a> {
                 self.bracket_open = false;
                 Kind::RightBracket
             }
-            _ if c == ':' || self.starts_name(c) => {
+            _ if c == ':' || self.is_identifier_start_char(c) => {
                 return if self.bracket_open {
                     self.lex_word_in_brackets(c)
                 } else {
@@ -296,8 +296,8 @@ impl<'a> Lexer<'a> {
                 self.brace_open = false;
                 Kind::RightBrace
             }
-            _ if self.starts_name(c) => {
-                while self.peek_char().is_some_and(|c| self.continues_name(c)) {
+            _ if self.is_identifier_start_char(c) => {
+                while self.peek_char().is_some_and(|c| self.is_identifier_char(c)) {
                     self.next_char();
                 }
                 Kind::Identifier
@@ -310,16 +310,16 @@ impl<'a> Lexer<'a> {
         self.emit_token(kind)
     }
 
-    fn starts_name(&self, c: char) -> bool {
+    fn is_identifier_start_char(&self, c: char) -> bool {
         u8::try_from(c).is_ok_and(is_letter_or_underscore) || self.utf8_names && !c.is_ascii() && is_letter(c)
     }
 
-    fn continues_name(&self, c: char) -> bool {
-        self.starts_name(c) || c.is_ascii_digit() || self.utf8_names && c == '.'
+    fn is_identifier_char(&self, c: char) -> bool {
+        self.is_identifier_start_char(c) || c.is_ascii_digit() || self.utf8_names && c == '.'
     }
 
     fn lex_name_or_keyword(&mut self) -> Result<Token, LexError> {
-        while self.peek_char().is_some_and(|c| c == ':' || self.continues_name(c)) {
+        while self.peek_char().is_some_and(|c| c == ':' || self.is_identifier_char(c)) {
             self.next_char();
         }
 
@@ -449,13 +449,13 @@ impl<'a> Lexer<'a> {
                     if matches!(self.peek_byte(), Some(b'+' | b'-')) {
                         self.pos += 1;
                     }
-                    if self.scan_invalid_continuation() {
+                    if self.scan_invalid_number_continuation() {
                         return false;
                     }
                 }
                 b'_' => {
                     self.pos += 1;
-                    if self.scan_invalid_continuation() {
+                    if self.scan_invalid_number_continuation() {
                         return false;
                     }
                 }
@@ -473,7 +473,7 @@ impl<'a> Lexer<'a> {
 
     /// Whether the text ends or has an invalid character after an exponent or separator. Such a
     /// character is consumed.
-    fn scan_invalid_continuation(&mut self) -> bool {
+    fn scan_invalid_number_continuation(&mut self) -> bool {
         match self.peek_byte() {
             None => true,
             Some(b'.' | b'_' | b'e' | b'E') => {

@@ -251,7 +251,10 @@ impl<'a> Parser<'a> {
     }
 
     /// Runs `inner` one nesting level deeper, and enforces the depth limit.
-    fn parse_nested<T>(&mut self, inner: impl FnOnce(&mut Self) -> ParseResult<T>) -> ParseResult<T> {
+    fn parse_with_depth_limit<T>(
+        &mut self,
+        inner: impl FnOnce(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<T> {
         let limit = self.options.limits.max_depth;
         if self.depth >= limit {
             return self.abort_with_error(
@@ -266,7 +269,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Counts the operator at `span` against the operator limit.
-    fn count_operator(&mut self, span: Span) -> ParseResult<()> {
+    fn count_operator_against_limit(&mut self, span: Span) -> ParseResult<()> {
         let limit = self.options.limits.max_operators;
         self.operators += 1;
         if self.operators > limit {
@@ -282,7 +285,7 @@ impl<'a> Parser<'a> {
 
     /// Returns the value of a number or duration token (a duration in seconds), and whether it is a
     /// duration.
-    fn number_value(&mut self, token: Token) -> (f64, bool) {
+    fn parse_number_or_duration_token(&mut self, token: Token) -> (f64, bool) {
         let text = self.span_text(token.span);
         if token.kind == Kind::Duration {
             let ms = model::time::parse_duration(text).unwrap_or_else(|error| {
@@ -302,7 +305,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Returns the unquoted value of a string token. Records an error if it is not valid UTF-8.
-    fn string_value(&mut self, token: Token) -> String {
+    fn unquote_string_token(&mut self, token: Token) -> String {
         let literal = self.span_text(token.span);
         String::from_utf8(crate::quote::unquote(literal)).unwrap_or_else(|error| {
             let quoted = crate::quote::quote_bytes(error.as_bytes());

@@ -604,7 +604,7 @@ proptest! {
         assert_printing_round_trips(&text);
         let _ = parse_selector(&text, &STABLE);
         let _ = parse_metric(&text, &STABLE);
-        let _ = crate::parse_series(&text, &STABLE);
+        let _ = crate::parse_series_description(&text, &STABLE);
     }
 
     #[test]

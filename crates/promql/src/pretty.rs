@@ -11,11 +11,11 @@ const MAX_LINE: usize = 100;
 
 /// Formats `expr` over as many lines as it needs.
 pub fn prettify(expr: &Expr) -> String {
-    prettify_with(expr, Style::default())
+    prettify_with_style(expr, Style::default())
 }
 
 /// Like [`prettify`], with names quoted according to `style`.
-pub fn prettify_with(expr: &Expr, style: Style) -> String {
+pub fn prettify_with_style(expr: &Expr, style: Style) -> String {
     let mut pretty = Prettifier { out: String::new(), style };
     // Writing into a String cannot fail.
     let _ = pretty.write_expr(expr, 0);
@@ -43,7 +43,7 @@ impl Prettifier {
 
         match &expr.kind {
             ExprKind::Aggregate(aggregate) => {
-                self.printer().write_aggregation_head(aggregate)?;
+                self.single_line_printer().write_aggregation_head(aggregate)?;
                 self.out.push_str("(\n");
                 if let Some(param) = &aggregate.param {
                     self.write_expr(param, level + 1)?;
@@ -72,7 +72,7 @@ impl Prettifier {
                 self.write_expr(&binary.lhs, level + 1)?;
                 self.out.push('\n');
                 self.write_indent(level);
-                self.printer().write_operator(binary)?;
+                self.single_line_printer().write_operator(binary)?;
                 self.out.push('\n');
                 self.write_expr(&binary.rhs, level + 1)
             }
@@ -86,13 +86,13 @@ impl Prettifier {
             }
             ExprKind::Subquery(subquery) => {
                 self.write_expr(&subquery.expr, level)?;
-                self.printer().write_subquery_suffix(subquery)
+                self.single_line_printer().write_subquery_suffix(subquery)
             }
             ExprKind::Number { .. }
             | ExprKind::String(_)
             | ExprKind::Bytes(_)
             | ExprKind::Selector(_)
-            | ExprKind::Matrix(_) => self.printer().write_expr(expr),
+            | ExprKind::Matrix(_) => self.single_line_printer().write_expr(expr),
         }
     }
 
@@ -127,7 +127,7 @@ impl Prettifier {
         Printer { out: &mut line, style: self.style }.write_expr(expr).ok().map(|()| line.0)
     }
 
-    fn printer(&mut self) -> Printer<'_> {
+    fn single_line_printer(&mut self) -> Printer<'_> {
         Printer { out: &mut self.out, style: self.style }
     }
 }

@@ -27,7 +27,7 @@ pub struct Style {
 
 /// Formats `expr` on one line. With the default style, this is the canonical text that [`Expr`]
 /// displays as.
-pub fn print_with(expr: &Expr, style: Style) -> String {
+pub fn format_expr_with_style(expr: &Expr, style: Style) -> String {
     let mut out = String::new();
     // Writing into a String cannot fail.
     let _ = Printer { out: &mut out, style }.write_expr(expr);
@@ -63,7 +63,7 @@ fn is_valid_unquoted_name(name: &str, style: Style) -> bool {
 
 /// Whether the printed `offset` expression has an unambiguous end, so that a following operator is
 /// not parsed as part of it. See `parse/duration.rs`.
-fn is_self_delimiting_offset(offset: &DurationExpr) -> bool {
+fn has_offset_expr_unambiguous_end(offset: &DurationExpr) -> bool {
     let is_atom = |duration: &DurationExpr| match &duration.kind {
         DurationKind::Number(..) | DurationKind::Step | DurationKind::Range => true,
         DurationKind::Binary(op, ..) => matches!(op, DurationOp::MinOf | DurationOp::MaxOf),
@@ -237,7 +237,7 @@ impl Printer<'_> {
 
     fn write_selector(&mut self, selector: &Selector) -> fmt::Result {
         self.write_name_and_matchers(selector)?;
-        self.write_modifiers(&selector.modifiers, |p| {
+        self.write_selector_modifiers(&selector.modifiers, |p| {
             p.write_at_modifier(&selector.modifiers)?;
             p.write_anchored_or_smoothed(selector.extended)
         })
@@ -249,7 +249,7 @@ impl Printer<'_> {
         self.write_ms_or_expr(matrix.range_ms, matrix.range_expr.as_ref())?;
         self.out.write_char(']')?;
         let selector = &matrix.selector;
-        self.write_modifiers(&selector.modifiers, |p| {
+        self.write_selector_modifiers(&selector.modifiers, |p| {
             p.write_anchored_or_smoothed(selector.extended)?;
             p.write_at_modifier(&selector.modifiers)
         })
@@ -264,17 +264,17 @@ impl Printer<'_> {
             self.write_ms_or_expr(subquery.step_ms, subquery.step_expr.as_ref())?;
         }
         self.out.write_char(']')?;
-        self.write_modifiers(&subquery.modifiers, |p| p.write_at_modifier(&subquery.modifiers))
+        self.write_selector_modifiers(&subquery.modifiers, |p| p.write_at_modifier(&subquery.modifiers))
     }
 
     /// Writes the offset, and the other modifiers by calling `write_others`. As in Prometheus the
     /// offset is last, unless a following operator would be parsed as part of it.
-    fn write_modifiers(
+    fn write_selector_modifiers(
         &mut self,
         modifiers: &Modifiers,
         write_others: impl FnOnce(&mut Self) -> fmt::Result,
     ) -> fmt::Result {
-        if modifiers.offset_expr.as_ref().is_some_and(|offset| !is_self_delimiting_offset(offset)) {
+        if modifiers.offset_expr.as_ref().is_some_and(|offset| !has_offset_expr_unambiguous_end(offset)) {
             self.write_offset(modifiers)?;
             write_others(self)
         } else {
@@ -296,7 +296,7 @@ impl Printer<'_> {
             || selector.name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':'));
         let is_name_matcher = |m: &&Matcher| {
             m.name() == METRIC_NAME
-                && m.op() == MatchOp::Equal
+                && m.match_op() == MatchOp::Equal
                 && m.value() == selector.name
                 && !selector.name.is_empty()
                 && plain
@@ -352,7 +352,7 @@ impl Printer<'_> {
         match &modifiers.offset_expr {
             Some(offset) => {
                 self.out.write_str(" offset ")?;
-                if is_self_delimiting_offset(offset) || begins_with_parenthesis(offset) {
+                if has_offset_expr_unambiguous_end(offset) || begins_with_parenthesis(offset) {
                     return self.write_duration_expr(offset);
                 }
                 self.out.write_char('(')?;
@@ -401,6 +401,6 @@ impl Printer<'_> {
     fn format_matcher(&self, matcher: &Matcher) -> String {
         let name = matcher.name();
         let name = if is_valid_unquoted_name(name, self.style) { name.to_owned() } else { quote(name) };
-        format!("{name}{}{}", matcher.op().as_str(), quote(matcher.value()))
+        format!("{name}{}{}", matcher.match_op().as_str(), quote(matcher.value()))
     }
 }

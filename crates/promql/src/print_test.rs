@@ -1,6 +1,6 @@
 //! Tests of the prettifier, and of printing names in both styles.
 
-use crate::{ParseOptions, Style, parse, prettify, print_with};
+use crate::{ParseOptions, Style, format_expr_with_style, parse, prettify};
 
 /// Asserts that `text` is prettified as `expected`.
 fn assert_prettifies_as(text: &str, expected: &str) {
@@ -58,9 +58,9 @@ or
 fn utf8_names_are_quoted_unless_the_style_allows_them_unquoted() {
     let expr = parse("温度{a.b=\"c\"} + on (é) {\"x y\"=\"z\"}", &ParseOptions::ALL).unwrap();
     let unquoted = Style { unquoted_utf8_names: true };
-    assert_eq!(print_with(&expr, unquoted), "温度{a.b=\"c\"} + on (é) {\"x y\"=\"z\"}");
+    assert_eq!(format_expr_with_style(&expr, unquoted), "温度{a.b=\"c\"} + on (é) {\"x y\"=\"z\"}");
     assert_eq!(
-        print_with(&expr, Style::default()),
+        format_expr_with_style(&expr, Style::default()),
         "{\"a.b\"=\"c\",__name__=\"温度\"} + on (\"é\") {\"x y\"=\"z\"}"
     );
 }

@@ -60,7 +60,7 @@ pub struct SeriesItem {
     pub count: u64,
 }
 
-/// The increment between consecutive values of a repetition.
+/// The increment between consecutive values in expanding notation, such as the `+2` in `1+2x10`.
 #[derive(Clone, Debug)]
 pub enum SeriesChange {
     /// A number that is added to the previous float.
@@ -77,16 +77,16 @@ pub enum SeriesChange {
 impl SeriesDescription {
     /// Expands all repetitions into single values. `combine` adds two histograms, or subtracts them
     /// if its flag is set.
-    pub fn expand_values(
+    pub fn expand_series_notation(
         &self,
         combine: &mut dyn FnMut(&Histogram, &Histogram, bool) -> Result<Histogram, String>,
     ) -> Result<Vec<SeriesValue>, String> {
-        self.expand_first_values(u64::MAX, combine)
+        self.expand_series_notation_with_limit(u64::MAX, combine)
     }
 
-    /// Expands repetitions like [`Self::expand_values`], but stops after `limit` values. Fails if
+    /// Expands repetitions like [`Self::expand_series_notation`], but stops after `limit` values. Fails if
     /// the result would have more than [`MAX_VALUES`].
-    pub fn expand_first_values(
+    pub fn expand_series_notation_with_limit(
         &self,
         limit: u64,
         combine: &mut dyn FnMut(&Histogram, &Histogram, bool) -> Result<Histogram, String>,
@@ -128,7 +128,10 @@ impl SeriesDescription {
 }
 
 /// Parses a series description.
-pub fn parse_series(text: &str, options: &ParseOptions) -> Result<SeriesDescription, ParseErrors> {
+pub fn parse_series_description(
+    text: &str,
+    options: &ParseOptions,
+) -> Result<SeriesDescription, ParseErrors> {
     let text = text.trim_end();
     let metric_end = leading_metric_length(text);
     let mut parser = Parser::new(&text[..metric_end], options);
@@ -138,7 +141,7 @@ pub fn parse_series(text: &str, options: &ParseOptions) -> Result<SeriesDescript
     };
 
     let mut values = ValueParser::new(text, metric_end);
-    match values.parse_all_items() {
+    match values.parse_all_series_values() {
         Ok(items) => Ok(SeriesDescription { labels, items }),
         Err((offset, message)) => {
             let mut diagnostics = parser.diagnostics;

@@ -3,7 +3,7 @@
 use model::Histogram;
 
 use crate::series::{SeriesValue, parse_start_timestamps};
-use crate::{ParseOptions, parse_series};
+use crate::{ParseOptions, parse_series_description};
 
 fn format_series_value(value: &SeriesValue) -> String {
     match value {
@@ -33,10 +33,10 @@ fn add_or_subtract_histogram_counts(
 }
 
 fn assert_expands_to(text: &str, labels: &[(&str, &str)], values: &str) {
-    let series = parse_series(text, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{text}: {e}"));
+    let series = parse_series_description(text, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{text}: {e}"));
     assert_eq!(series.labels.iter().collect::<Vec<_>>(), labels, "{text}");
     let shown: Vec<String> = series
-        .expand_values(&mut add_or_subtract_histogram_counts)
+        .expand_series_notation(&mut add_or_subtract_histogram_counts)
         .unwrap()
         .iter()
         .map(format_series_value)
@@ -78,12 +78,13 @@ fn histogram_series_descriptions_expand_to_their_values() {
     assert_expands_to("h {{counter_reset_hint:gauge count:2}}", h, "{s0 c2 +[]@0 -[] Gauge}");
 
     let custom =
-        parse_series("h {{schema:-53 custom_values:[5 10] buckets:[1 2 3]}}", &ParseOptions::ALL).unwrap();
+        parse_series_description("h {{schema:-53 custom_values:[5 10] buckets:[1 2 3]}}", &ParseOptions::ALL)
+            .unwrap();
     let SeriesValue::Histogram { histogram, .. } = &custom.items[0].first else { panic!("no histogram") };
     assert_eq!(histogram.custom_values.as_deref(), Some(&[5.0, 10.0][..]));
 
-    let mixed = parse_series("h {{schema:2}}+{{schema:1}}x1", &ParseOptions::ALL).unwrap();
-    let error = mixed.expand_values(&mut add_or_subtract_histogram_counts).unwrap_err();
+    let mixed = parse_series_description("h {{schema:2}}+{{schema:1}}x1", &ParseOptions::ALL).unwrap();
+    let error = mixed.expand_series_notation(&mut add_or_subtract_histogram_counts).unwrap_err();
     assert_eq!(error, "error combining histograms: cannot merge from schema 1 to 2");
 }
 
@@ -104,7 +105,11 @@ fn errors_report_their_position() {
         ("up {{foo:1}}", "1:6: parse error: bad histogram descriptor found: \"foo\""),
         ("up{a} 1", "1:5: parse error: unexpected \"}\" in label set, expected \"=\""),
     ] {
-        assert_eq!(parse_series(text, &ParseOptions::ALL).unwrap_err().to_string(), message, "{text}");
+        assert_eq!(
+            parse_series_description(text, &ParseOptions::ALL).unwrap_err().to_string(),
+            message,
+            "{text}"
+        );
     }
 }
 
@@ -143,10 +148,10 @@ fn start_timestamp_lines_parse() {
 
 #[test]
 fn value_limit_applies_only_to_values_that_are_actually_expanded() {
-    let series = parse_series("up 0 1+1x99999999999 5", &ParseOptions::ALL).unwrap();
+    let series = parse_series_description("up 0 1+1x99999999999 5", &ParseOptions::ALL).unwrap();
     let mut no_histograms = |_: &_, _: &_, _| Err(String::new());
-    let first = series.expand_first_values(3, &mut no_histograms).unwrap();
+    let first = series.expand_series_notation_with_limit(3, &mut no_histograms).unwrap();
     assert_eq!(format!("{first:?}"), "[Float(0.0), Float(1.0), Float(2.0)]");
-    let error = series.expand_values(&mut no_histograms).unwrap_err();
+    let error = series.expand_series_notation(&mut no_histograms).unwrap_err();
     assert_eq!(error, "the series has more values than the limit of 67108864");
 }

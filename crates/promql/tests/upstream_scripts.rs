@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use promql::series::parse_start_timestamps;
-use promql::{ParseOptions, parse, parse_metric, parse_series};
+use promql::{ParseOptions, parse, parse_metric, parse_series_description};
 
 #[allow(
     clippy::disallowed_methods,
@@ -100,7 +100,7 @@ fn every_upstream_promql_test_script_parses() {
                 series += 1;
                 let failed = match parse_start_timestamps(line, &options) {
                     Some(parsed) => parsed.err(),
-                    None => parse_series(line, &options).err().map(|e| e.to_string()),
+                    None => parse_series_description(line, &options).err().map(|e| e.to_string()),
                 };
                 failures.extend(failed.map(|error| format!("{}: {line}: {error}", location())));
             }

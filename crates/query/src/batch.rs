@@ -45,7 +45,13 @@ impl Frontend {
     ) -> Vec<TimedResult> {
         // With the query log enabled, the expressions run separately so that each gets a log line.
         if texts.len() > 1 && !self.inner().query_log.is_enabled() {
-            match self.run_with_metrics("rules", self.evaluate_batch_locally(texts, time_ms, options)).await {
+            match self
+                .run_query_recording_metrics(
+                    "rules",
+                    self.evaluate_queries_on_local_shards(texts, time_ms, options),
+                )
+                .await
+            {
                 Ok(Some(results)) => return results,
                 Ok(None) => {}
                 Err(error) => return texts.iter().map(|_| (Err(error.clone()), Duration::ZERO)).collect(),
@@ -62,35 +68,42 @@ impl Frontend {
 
     /// Evaluates all `texts` over one snapshot of each shard. Returns `None` if any shard is served
     /// by another node.
-    async fn evaluate_batch_locally(
+    async fn evaluate_queries_on_local_shards(
         &self,
         texts: &[&str],
         time_ms: i64,
         options: &Options,
     ) -> Result<Option<Vec<TimedResult>>, QueryError> {
         let inner = self.inner();
-        let call = self.begin_call("rules", texts.join("; "), options);
+        let call = self.begin_query_tracking("rules", texts.join("; "), options);
         let run = async {
-            let grid = StepGrid::instant(time_ms);
+            let grid = StepGrid::for_instant_query(time_ms);
             let context = self.new_eval_context(options, time_ms, true, Arc::clone(&call.budget));
             let exprs: Vec<_> = texts.iter().map(|text| self.parse_expr(text)).collect();
 
-            let reader = self.reader();
+            let reader = self.shard_reader();
             let (shards_by_expr, cache): (Vec<(Vec<ShardId>, bool)>, _) = {
                 let EvalContext { lookback_ms, subquery_step_ms, .. } = context;
-                let scopes_of_expr =
-                    |expr| candidates::selector_scopes(expr, grid, time_ms, lookback_ms, subquery_step_ms);
+                let scopes_of_expr = |expr| {
+                    candidates::selector_matchers_and_time_ranges(
+                        expr,
+                        grid,
+                        time_ms,
+                        lookback_ms,
+                        subquery_step_ms,
+                    )
+                };
                 let scopes_by_expr: Vec<Vec<SelectorScope<'_>>> =
                     exprs.iter().map(|expr| expr.as_ref().map(scopes_of_expr).unwrap_or_default()).collect();
                 let find_shards = |scopes: &Vec<SelectorScope<'_>>| {
-                    let shards = candidates::candidate_shards(reader, &call.tenant, scopes);
-                    let overlapping =
-                        shards.len() > 1 && reader.shards_may_overlap(candidates::covering_range(scopes));
+                    let shards = candidates::candidate_shards_for_selectors(reader, &call.tenant, scopes);
+                    let overlapping = shards.len() > 1
+                        && reader.series_may_span_shards(candidates::time_range_covering_selectors(scopes));
                     (shards, overlapping)
                 };
                 (
                     scopes_by_expr.iter().map(find_shards).collect(),
-                    Arc::new(SelectCache::for_selectors(scopes_by_expr.iter().flatten())),
+                    Arc::new(SelectCache::for_repeated_selectors(scopes_by_expr.iter().flatten())),
                 )
             };
 
@@ -102,10 +115,10 @@ impl Frontend {
                 return Ok(None);
             }
 
-            exprs.iter().flatten().for_each(|expr| self.count_expr_reads(&call.tenant, expr));
-            let permit = self.evaluation_pool().acquire_permit(&call.tenant, call.deadline).await?;
+            exprs.iter().flatten().for_each(|expr| self.record_metrics_read_by_expr(&call.tenant, expr));
+            let permit = self.evaluation_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
             inner.metrics.queue.observe(permit.wait_time.as_secs_f64());
-            let snapshots = snapshot::take_snapshots_with_retries(
+            let snapshots = snapshot::take_all_shard_snapshots_with_retries(
                 reader,
                 &all_shards,
                 call.level,
@@ -140,7 +153,7 @@ impl Frontend {
                         let result =
                             engine::evaluate(&expr, grid, &source, &context).map_err(model::Failure::from)?;
                         budget.check_sample_limit()?;
-                        account.hold_result_memory(budget.used_bytes())?;
+                        account.reserve_memory_for_query_result(budget.used_bytes())?;
                         Ok(result.value)
                     });
                     metrics.samples.inc_by(budget.samples_read());
@@ -152,11 +165,11 @@ impl Frontend {
                     .map(|((expr, source), (budget, account))| evaluate_one(expr, source, budget, account))
                     .collect())
             };
-            self.evaluation_pool()
+            self.evaluation_permit_pool()
                 .run_on_compute_thread(permit, call.deadline, &call.budget, work)
                 .await
                 .map(Some)
         };
-        call.run_cancellable_attempt(run).await
+        call.run_cancellable_query_attempt(run).await
     }
 }

@@ -26,7 +26,7 @@ pub enum QueryError {
     /// A shard, or capacity to run the query, is temporarily unavailable; a retry may succeed.
     #[error("{message}")]
     Unavailable {
-        /// Describes the unavailable resource.
+        /// The error message, which says what is unavailable.
         message: String,
         /// How long the client should wait before it retries the query.
         retry_after: Duration,
@@ -39,7 +39,7 @@ pub enum QueryError {
 impl QueryError {
     /// Returns the value of the `error` label under which this error is counted in the query
     /// metrics.
-    pub(crate) fn metric_label_value(&self) -> &'static str {
+    pub(crate) fn error_label_value(&self) -> &'static str {
         match self {
             Self::Parse(_) | Self::Invalid(_) => "bad_data",
             Self::Execution(_) => "execution",

@@ -72,7 +72,8 @@ pub struct Region {
     /// Whether the silences of this region are forwarded to regions that need credentials. See
     /// [`RegionConfig::trust_silences`](crate::RegionConfig::trust_silences).
     pub trust_silences: bool,
-    /// Sends fragments and lookups to the region, limiting their concurrency and duration.
+    /// Sends query fragments and lookup requests to the region, limiting their concurrency and
+    /// duration.
     gate: Arc<RegionGate>,
     /// The region's series without the region label, for reads of raw samples.
     pub raw: Arc<dyn SeriesSource>,
@@ -84,7 +85,11 @@ impl Region {
     /// Reads the configuration of a non-Isobar store, and describes the settings that make results
     /// through this frontend differ from the store's own. `lookback_ms` is the local lookback
     /// delta.
-    pub async fn inspect_store_config(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
+    pub async fn find_third_party_config_differences(
+        &self,
+        tenant: &TenantId,
+        lookback_ms: i64,
+    ) -> Vec<String> {
         match &self.store {
             Some(store) => store.inspect_config(tenant, lookback_ms).await,
             None => Vec::new(),
@@ -102,7 +107,10 @@ impl Region {
         self.label.as_ref().is_none_or(|label| {
             region_matchers.all(|matcher| matcher.matches(label))
                 || global_series::selects_only_global_rule_series(matchers)
-        }) && !self.digests.as_ref().is_some_and(|digests| digests.excludes_selector(tenant, matchers, range))
+        }) && !self
+            .digests
+            .as_ref()
+            .is_some_and(|digests| digests.proves_no_series_match(tenant, matchers, range))
     }
 }
 
@@ -268,15 +276,15 @@ impl ShardReader for Federation {
         Box::pin(std::future::ready(found.ok_or_else(regions_changed)))
     }
 
-    fn shards_may_overlap(&self, range: TimeRange) -> bool {
-        self.regions.load().1.is_empty() && self.local_reader.shards_may_overlap(range)
+    fn series_may_span_shards(&self, range: TimeRange) -> bool {
+        self.regions.load().1.is_empty() && self.local_reader.series_may_span_shards(range)
     }
 
-    fn epoch(&self) -> Epoch {
+    fn shard_map_epoch(&self) -> Epoch {
         let regions = self.regions.load();
         // The number of configuration changes serves as the epoch, so a running query selects its
         // regions again if they change, as it does with shards.
-        if regions.1.is_empty() { self.local_reader.epoch() } else { Epoch(regions.0) }
+        if regions.1.is_empty() { self.local_reader.shard_map_epoch() } else { Epoch(regions.0) }
     }
 
     fn group_shards_by_node(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
@@ -286,9 +294,9 @@ impl ShardReader for Federation {
         shards.iter().map(|shard| (Some(NodeId(shard.0.into())), vec![*shard])).collect()
     }
 
-    fn describe_shards(&self, shards: &[ShardId]) -> String {
+    fn format_unavailable_shards(&self, shards: &[ShardId]) -> String {
         match &self.region_names(shards)[..] {
-            [] => self.local_reader.describe_shards(shards),
+            [] => self.local_reader.format_unavailable_shards(shards),
             [name] => format!("region {name} is"),
             names => format!("regions {} are", names.join(", ")),
         }
@@ -298,7 +306,7 @@ impl ShardReader for Federation {
         self.region_names(&[shard]).pop()
     }
 
-    fn may_have_duplicates(&self, shard: ShardId) -> bool {
+    fn may_share_series_with_other_shards(&self, shard: ShardId) -> bool {
         self.regions.load().1.get(shard.0 as usize).is_some_and(|region| region.has_replicas)
     }
 
@@ -334,7 +342,7 @@ impl ShardReader for Federation {
                 add_region_label_to_request(&fragment, region.region_label_pair())?;
             let warnings = Warnings::default();
             let mut response = region.gate.send_request(tenant, class, request, warnings.clone()).await?;
-            warnings.append_as_trailer(&mut response);
+            warnings.append_warnings_trailer(&mut response);
             response.extend_from_slice(&region.gate.timeout().as_secs_f64().to_le_bytes());
             Ok(response)
         })

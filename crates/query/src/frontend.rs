@@ -60,8 +60,9 @@ pub struct Options {
     /// Collects the regions that are missing from a partial response. If unset, a response is
     /// complete or an error.
     pub missing_regions: Option<MissingRegions>,
-    /// Whether this is a raw read by a multi-region frontend. It uses a separate pool, because that
-    /// frontend's queries may hold all query permits on this node while they wait for it.
+    /// Whether this is a read of raw samples by a multi-region frontend. It uses a separate permit
+    /// pool, because that frontend's queries may hold all query permits on this node while they
+    /// wait for the read.
     pub for_frontend: bool,
     /// Whether this is a raw read for the server's own purposes, which does not count towards the
     /// usage statistics of the metrics that it reads.
@@ -105,16 +106,16 @@ pub struct QueryOutcome {
 /// The query frontend. Clones share the same permits, limits and metrics.
 #[derive(Clone)]
 pub struct Frontend {
-    reader: Arc<dyn ShardReader>,
+    shard_reader: Arc<dyn ShardReader>,
     inner: Arc<Inner>,
-    /// If set, region matchers are resolved against the name that this cluster has in that
-    /// federation.
+    /// If set, matchers on the region label are compared with this cluster's region name in the
+    /// given federation (set of regions).
     local_federation: Option<Arc<Federation>>,
     priority: Priority,
     is_for_global_rules: bool,
     /// If set, queries read only this shard, so that the cost of the shard can be measured.
     only_shard: Option<ShardId>,
-    /// The remote store behind `reader`, if it reads from another server.
+    /// The remote store behind `shard_reader`, if it reads from another server.
     pub(crate) store: Option<Arc<Store>>,
 }
 
@@ -148,8 +149,8 @@ pub(crate) struct Inner {
 fn samples_per_step(counts: Option<&StepCounts>) -> Vec<StepSamples> {
     let Some(counts) = counts else { return Vec::new() };
     let to_step_samples =
-        |(step, (all, new))| StepSamples { time: counts.grid().time_at(step), total: all, new };
-    counts.counts_by_step().into_iter().enumerate().map(to_step_samples).collect()
+        |(step, (all, new))| StepSamples { time: counts.step_grid().time_at_step(step), total: all, new };
+    counts.sample_counts_by_step().into_iter().enumerate().map(to_step_samples).collect()
 }
 
 impl Frontend {
@@ -184,7 +185,7 @@ impl Frontend {
         };
 
         Self {
-            reader,
+            shard_reader: reader,
             inner: Arc::new(inner),
             local_federation: None,
             priority: Priority::Low,
@@ -194,21 +195,21 @@ impl Frontend {
         }
     }
 
-    /// Returns a frontend over another `reader` that shares the limits, permits and tables of this
-    /// one.
-    pub fn with_reader(&self, reader: Arc<dyn ShardReader>) -> Self {
-        Self { reader, local_federation: None, ..self.clone() }
+    /// Returns a query frontend that reads shards through `reader`, and shares its limits, permits
+    /// and other state with this one.
+    pub fn with_shard_reader(&self, reader: Arc<dyn ShardReader>) -> Self {
+        Self { shard_reader: reader, local_federation: None, ..self.clone() }
     }
 
     /// Returns a frontend over all regions that uses the permits of global rules.
-    pub fn for_global_rules(&self, federation: Arc<Federation>) -> Self {
-        Self { is_for_global_rules: true, ..self.with_reader(federation).with_rule_priority() }
+    pub fn frontend_for_global_rules(&self, federation: Arc<Federation>) -> Self {
+        Self { is_for_global_rules: true, ..self.with_shard_reader(federation).with_rule_priority() }
     }
 
-    /// Returns a frontend for local rules. An expression may select this region of `federation` by
-    /// its label, and fails if it selects only others. Results do not have the label, since they
-    /// may be stored.
-    pub fn for_rules(&self, federation: Arc<Federation>) -> Self {
+    /// Returns a query frontend for rules that read only this region. An expression may select this
+    /// region of `federation` by the region label, and fails if it selects only other regions.
+    /// Results omit the region label, since they may be stored.
+    pub fn frontend_for_local_rules(&self, federation: Arc<Federation>) -> Self {
         Self { local_federation: Some(federation), ..self.clone() }
     }
 
@@ -219,8 +220,8 @@ impl Frontend {
         Self { priority: Priority::Normal, ..self }
     }
 
-    pub(crate) fn reader(&self) -> &dyn ShardReader {
-        self.reader.as_ref()
+    pub(crate) fn shard_reader(&self) -> &dyn ShardReader {
+        self.shard_reader.as_ref()
     }
 
     pub(crate) fn inner(&self) -> &Inner {
@@ -240,7 +241,7 @@ impl Frontend {
     }
 
     /// Returns the permit pool for evaluations at this frontend's priority.
-    pub(crate) fn evaluation_pool(&self) -> &PermitPool {
+    pub(crate) fn evaluation_permit_pool(&self) -> &PermitPool {
         match self.priority {
             Priority::Low => &self.inner.evaluation_pool,
             Priority::Normal if self.is_for_global_rules => &self.inner.global_rule_pool,
@@ -249,16 +250,16 @@ impl Frontend {
     }
 
     /// Returns the permit pool for parts of distributed queries at this frontend's priority.
-    pub(crate) fn leaf_pool(&self) -> &PermitPool {
+    pub(crate) fn query_fragment_permit_pool(&self) -> &PermitPool {
         match self.priority {
             Priority::Low => &self.inner.leaf_pool,
             Priority::Normal => &self.inner.rule_leaf_pool,
         }
     }
 
-    /// Returns the permit pool for a raw read of `scopes`, or `None` if this is not a multi-region
-    /// frontend.
-    pub(crate) fn region_read_pool(
+    /// Returns the permit pool for reading the raw samples of the selectors in `scopes`, or `None`
+    /// if this is not a multi-region frontend.
+    pub(crate) fn region_read_permit_pool(
         &self,
         tenant: &TenantId,
         scopes: &[SelectorScope<'_>],
@@ -266,16 +267,20 @@ impl Frontend {
         let Inner { config, metrics, region_reads, .. } = &*self.inner;
         let create =
             || PermitPool::new(config.max_concurrency, config.max_queued, self.priority, metrics.clone());
-        reads_from_regions(self.reader()).then(|| {
-            region_reads.get_or_create(
-                (candidates::candidate_shards(self.reader(), tenant, scopes), self.priority),
+        reads_from_regions(self.shard_reader()).then(|| {
+            region_reads.get_or_create_permit_pool(
+                (
+                    candidates::candidate_shards_for_selectors(self.shard_reader(), tenant, scopes),
+                    self.priority,
+                ),
                 create,
             )
         })
     }
 
-    /// Returns the frontend that evaluates a part of another node's query.
-    pub(crate) fn for_remote_query_part(&self, is_rule: bool) -> Self {
+    /// Returns the query frontend that evaluates subexpressions of another node's query, with rule
+    /// priority if `is_rule`.
+    pub(crate) fn frontend_for_peer_query(&self, is_rule: bool) -> Self {
         if is_rule { self.clone().with_rule_priority() } else { self.clone() }
     }
 
@@ -292,8 +297,9 @@ impl Frontend {
         time_ms: i64,
         options: &Options,
     ) -> Result<QueryOutcome, QueryError> {
-        let run = self.execute_query("instant", text, StepGrid::instant(time_ms), time_ms, true, options);
-        self.run_with_metrics("instant", run).await
+        let run =
+            self.execute_query("instant", text, StepGrid::for_instant_query(time_ms), time_ms, true, options);
+        self.run_query_recording_metrics("instant", run).await
     }
 
     /// Evaluates the query `text` at `start_ms`, `start_ms + step_ms`, … up to `end_ms`. The step
@@ -321,9 +327,9 @@ impl Frontend {
             ));
         }
 
-        let grid = StepGrid::range(start_ms, end_ms, step_ms);
+        let grid = StepGrid::for_range_query(start_ms, end_ms, step_ms);
         let run = self.execute_query("range", text, grid, end_ms, false, options);
-        self.run_with_metrics("range", run).await
+        self.run_query_recording_metrics("range", run).await
     }
 
     /// Returns the plan of the query `text` from `start_ms` to `end_ms` as JSON: its parts, its
@@ -342,7 +348,7 @@ impl Frontend {
             ));
         }
 
-        let grid = StepGrid::range(start_ms, end_ms, step_ms);
+        let grid = StepGrid::for_range_query(start_ms, end_ms, step_ms);
         let expr = self.parse_expr(text)?;
         let context = self.new_eval_context(
             options,
@@ -351,7 +357,7 @@ impl Frontend {
             QueryBudget::new(self.inner.config.max_memory_bytes),
         );
         let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
-        explain::explain_plan(self.reader(), &expr, grid, &context, &groups, overlapping)
+        explain::explain_plan(self.shard_reader(), &expr, grid, &context, &groups, overlapping)
     }
 
     /// Returns the running queries, oldest first.
@@ -382,7 +388,8 @@ impl Frontend {
     /// Returns the matchers of each selector of the expression `text`, in order.
     pub fn extract_selectors(&self, text: &str) -> Result<Vec<Vec<Matcher>>, QueryError> {
         let expr = self.parse_expr(text)?;
-        let scopes = candidates::selector_scopes(&expr, StepGrid::instant(0), 0, 0, 1);
+        let scopes =
+            candidates::selector_matchers_and_time_ranges(&expr, StepGrid::for_instant_query(0), 0, 0, 1);
         Ok(scopes
             .iter()
             .map(|scope| scope.matchers.to_vec())
@@ -409,14 +416,18 @@ impl Frontend {
         is_instant: bool,
         options: &Options,
     ) -> Result<QueryOutcome, QueryError> {
-        let mut call =
-            self.begin_call_with_limits(kind, text.to_owned(), options, self.tenant_limits(&options.tenant));
+        let mut call = self.begin_query_tracking_with_limits(
+            kind,
+            text.to_owned(),
+            options,
+            self.tenant_limits(&options.tenant),
+        );
         let expr = Arc::new(self.parse_expr(text)?);
-        self.count_expr_reads(&call.tenant, &expr);
+        self.record_metrics_read_by_expr(&call.tenant, &expr);
 
         let result = loop {
             let result = call
-                .run_cancellable_attempt(self.run_query_attempt(
+                .run_cancellable_query_attempt(self.run_query_attempt(
                     &call,
                     Arc::clone(&expr),
                     grid,
@@ -425,7 +436,7 @@ impl Frontend {
                     options,
                 ))
                 .await;
-            if let Some(result) = call.finish_or_restart(result).await {
+            if let Some(result) = call.finish_query_or_await_restart(result).await {
                 break result.map_err(|error| Self::add_timeout_details(error, &call, options));
             }
         };
@@ -478,7 +489,7 @@ impl Frontend {
             error: result.as_ref().err(),
             stats: &stats,
         };
-        self.inner.query_log.enqueue_entry(&logged, &self.inner.metrics);
+        self.inner.query_log.enqueue_query_log_line(&logged, &self.inner.metrics);
     }
 
     async fn run_query_attempt(
@@ -493,7 +504,7 @@ impl Frontend {
         let inner = &self.inner;
         let parse_time = call.started.elapsed();
 
-        let permit = self.evaluation_pool().acquire_permit(&call.tenant, call.deadline).await?;
+        let permit = self.evaluation_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
         let queue_time = permit.wait_time;
         inner.metrics.queue.observe(queue_time.as_secs_f64());
 
@@ -506,21 +517,21 @@ impl Frontend {
         let (result, network, shards, preparation_time, evaluation_time) = loop {
             let permit = match permit.take() {
                 Some(permit) => permit,
-                None => self.evaluation_pool().acquire_permit(&call.tenant, call.deadline).await?,
+                None => self.evaluation_permit_pool().acquire_permit(&call.tenant, call.deadline).await?,
             };
-            let epoch = self.reader.epoch();
+            let epoch = self.shard_reader.shard_map_epoch();
             let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
             let shards: u64 = groups.iter().map(|(_, shards)| shards.len() as u64).sum();
 
             if are_all_shards_local(&groups) {
                 let local_shards: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
-                let source = self.snapshot_shards(&local_shards, overlapping, call).await?;
+                let source = self.take_shard_snapshots(&local_shards, overlapping, call).await?;
                 let preparation_time = preparation_start.elapsed();
                 let evaluation_start = Instant::now();
                 let result = self
                     .evaluate_locally(permit, Arc::clone(&expr), grid, source, context.clone(), call)
                     .await;
-                if failed_due_to_shard_move(self.reader(), &local_shards, &result) {
+                if failed_due_to_shard_move(self.shard_reader(), &local_shards, &result) {
                     continue;
                 }
                 break (
@@ -535,7 +546,7 @@ impl Frontend {
             let preparation_time = preparation_start.elapsed();
             let evaluation_start = Instant::now();
             call.active.record_in_active_query_file();
-            let fan_out = self.new_fan_out(call, epoch);
+            let fan_out = self.new_query_fan_out(call, epoch);
             let distributed =
                 fan_out.evaluate_query(&expr, grid, &context, groups, overlapping, permit).await?;
             // The fan-out returns `None` if the shard map has changed. The loop then locates the
@@ -582,18 +593,20 @@ impl Frontend {
         context: EvalContext,
         call: &CallContext,
     ) -> Result<engine::EvalResult, QueryError> {
-        let may_be_small =
-            source.supports_inline_reads() && crate::scheduler::inline::may_run_inline(&expr, &context);
+        let may_be_small = source.supports_inline_reads()
+            && crate::scheduler::inline::may_run_on_async_runtime(&expr, &context);
         let work = move || {
             let result = engine::evaluate(&expr, grid, &source, &context);
             result.map_err(|e| QueryError::from(model::Failure::from(e)))
         };
 
-        if may_be_small && let Some(result) = self.evaluation_pool().try_run_inline(&call.budget, &work) {
+        if may_be_small
+            && let Some(result) = self.evaluation_permit_pool().try_run_inline(&call.budget, &work)
+        {
             return result;
         }
         call.active.record_in_active_query_file();
-        self.evaluation_pool().run_on_compute_thread(permit, call.deadline, &call.budget, work).await
+        self.evaluation_permit_pool().run_on_compute_thread(permit, call.deadline, &call.budget, work).await
     }
 
     pub(crate) fn new_eval_context(
@@ -629,9 +642,10 @@ impl Frontend {
         grid: StepGrid,
         context: &EvalContext,
     ) -> (Vec<NodeShards>, bool) {
-        let reader = self.reader();
+        let reader = self.shard_reader();
         let EvalContext { lookback_ms, subquery_step_ms, end_ms, .. } = *context;
-        let scopes = candidates::selector_scopes(expr, grid, end_ms, lookback_ms, subquery_step_ms);
+        let scopes =
+            candidates::selector_matchers_and_time_ranges(expr, grid, end_ms, lookback_ms, subquery_step_ms);
         self.locate_shards(reader, &context.tenant, &scopes)
     }
 
@@ -641,18 +655,19 @@ impl Frontend {
         tenant: &TenantId,
         scopes: &[SelectorScope<'_>],
     ) -> (Vec<NodeShards>, bool) {
-        let mut shards = candidates::candidate_shards(reader, tenant, scopes);
+        let mut shards = candidates::candidate_shards_for_selectors(reader, tenant, scopes);
         shards.retain(|shard| self.only_shard.is_none_or(|only| only == *shard));
-        let overlapping = shards.len() > 1 && reader.shards_may_overlap(candidates::covering_range(scopes));
+        let overlapping = shards.len() > 1
+            && reader.series_may_span_shards(candidates::time_range_covering_selectors(scopes));
         (reader.group_shards_by_node(&shards), overlapping)
     }
 
-    pub(crate) fn new_fan_out<'f>(&'f self, call: &'f CallContext, epoch: Epoch) -> FanOut<'f> {
+    pub(crate) fn new_query_fan_out<'f>(&'f self, call: &'f CallContext, epoch: Epoch) -> FanOut<'f> {
         let inner = &self.inner;
         FanOut {
-            reader: self.reader(),
-            leaf_pool: self.leaf_pool(),
-            root_pool: self.evaluation_pool(),
+            reader: self.shard_reader(),
+            leaf_pool: self.query_fragment_permit_pool(),
+            root_pool: self.evaluation_permit_pool(),
             metrics: &inner.metrics,
             tenant: &call.tenant,
             epoch,
@@ -668,31 +683,32 @@ impl Frontend {
         }
     }
 
-    /// Takes snapshots of the shards that `scopes` may need, local or remote. Series of other nodes
-    /// are transferred over the network.
+    /// Takes snapshots of the local and remote shards that the selectors in `scopes` may need.
+    /// Series of other nodes are transferred over the network.
     pub(crate) async fn snapshot_for_selectors(
         &self,
         scopes: &[SelectorScope<'_>],
         call: &CallContext,
     ) -> Result<ShardUnion, QueryError> {
-        let reader = self.reader();
-        let shards = candidates::candidate_shards(reader, &call.tenant, scopes);
-        let overlapping = shards.len() > 1 && reader.shards_may_overlap(candidates::covering_range(scopes));
-        let has_replicas = shards.iter().any(|shard| reader.may_have_duplicates(*shard));
-        let mut union = self.snapshot_shards(&shards, overlapping || has_replicas, call).await?;
+        let reader = self.shard_reader();
+        let shards = candidates::candidate_shards_for_selectors(reader, &call.tenant, scopes);
+        let overlapping = shards.len() > 1
+            && reader.series_may_span_shards(candidates::time_range_covering_selectors(scopes));
+        let has_replicas = shards.iter().any(|shard| reader.may_share_series_with_other_shards(*shard));
+        let mut union = self.take_shard_snapshots(&shards, overlapping || has_replicas, call).await?;
         union.spans_regions = shards.iter().any(|shard| reader.region_of_shard(*shard).is_some());
         Ok(union)
     }
 
-    pub(crate) async fn snapshot_shards(
+    pub(crate) async fn take_shard_snapshots(
         &self,
         shards: &[ShardId],
         overlapping: bool,
         call: &CallContext,
     ) -> Result<ShardUnion, QueryError> {
         let inner = &self.inner;
-        let snapshots = snapshot::take_snapshots_with_retries(
-            self.reader(),
+        let snapshots = snapshot::take_all_shard_snapshots_with_retries(
+            self.shard_reader(),
             shards,
             call.level,
             call.deadline,
@@ -702,7 +718,7 @@ impl Frontend {
         Ok(ShardUnion::new(snapshots, overlapping))
     }
 
-    pub(crate) async fn run_with_metrics<T>(
+    pub(crate) async fn run_query_recording_metrics<T>(
         &self,
         kind: &'static str,
         run: impl Future<Output = Result<T, QueryError>>,
@@ -722,7 +738,7 @@ impl Frontend {
         let result = run.await;
         metrics.duration.get_or_create(&KindLabel { kind }).observe(started.elapsed().as_secs_f64());
         if let Err(error) = &result {
-            metrics.failures.get_or_create(&ErrorLabel { error: error.metric_label_value() }).inc();
+            metrics.failures.get_or_create(&ErrorLabel { error: error.error_label_value() }).inc();
         }
         result
     }
@@ -773,7 +789,8 @@ mod tests {
         let options = Options::for_tenant(TenantId::anonymous());
         let deadline = Instant::now() + Duration::from_secs(60);
 
-        let held = queries.evaluation_pool().acquire_permit(&TenantId::anonymous(), deadline).await.unwrap();
+        let held =
+            queries.evaluation_permit_pool().acquire_permit(&TenantId::anonymous(), deadline).await.unwrap();
         assert!(matches!(
             queries.instant_query("vector(1)", 0, &options).await,
             Err(QueryError::Unavailable { .. })
@@ -790,7 +807,7 @@ mod tests {
 
         let base_niceness = rustix::process::nice(0).unwrap();
         for (frontend, expected) in [(rules, base_niceness), (queries, (base_niceness + 10).min(19))] {
-            let pool = frontend.evaluation_pool();
+            let pool = frontend.evaluation_permit_pool();
             let budget = QueryBudget::unlimited();
             let permit = pool.acquire_permit(&TenantId::anonymous(), deadline).await.unwrap();
             let niceness = pool

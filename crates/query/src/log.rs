@@ -62,7 +62,7 @@ impl QueryLog {
     pub(crate) fn set_log_file(&self, path: Option<&Path>, metrics: &Metrics) -> io::Result<()> {
         let opened = match path {
             None => None,
-            Some(path) => Some(spawn_writer(path, metrics)?),
+            Some(path) => Some(spawn_query_log_writer(path, metrics)?),
         };
         *self.writer.write() = opened;
         Ok(())
@@ -73,7 +73,7 @@ impl QueryLog {
     }
 
     /// Queues the log line of a query for the writer thread.
-    pub(crate) fn enqueue_entry(&self, logged: &LoggedQuery<'_>, metrics: &Metrics) {
+    pub(crate) fn enqueue_query_log_line(&self, logged: &LoggedQuery<'_>, metrics: &Metrics) {
         let writer = self.writer.read();
         let Some(writer) = writer.as_ref() else { return };
         match writer.lines.try_send(format_log_line(logged)) {
@@ -89,7 +89,7 @@ impl QueryLog {
     }
 }
 
-fn spawn_writer(path: &Path, metrics: &Metrics) -> io::Result<LogWriter> {
+fn spawn_query_log_writer(path: &Path, metrics: &Metrics) -> io::Result<LogWriter> {
     let file = OpenOptions::new().append(true).create(true).open(path)?;
     let (lines, queue) = sync_channel::<String>(QUEUE_CAPACITY);
     let failures = metrics.log_failures.clone();
@@ -201,11 +201,11 @@ mod tests {
             stats: &QueryStats::default(),
         };
 
-        log.enqueue_entry(&logged, &metrics);
+        log.enqueue_query_log_line(&logged, &metrics);
         assert!(!path.try_exists().unwrap());
         log.set_log_file(Some(&path), &metrics).unwrap();
-        log.enqueue_entry(&logged, &metrics);
-        log.enqueue_entry(&logged, &metrics);
+        log.enqueue_query_log_line(&logged, &metrics);
+        log.enqueue_query_log_line(&logged, &metrics);
 
         // Disabling the log stops the writer once the queue is drained.
         log.set_log_file(None, &metrics).unwrap();

@@ -128,12 +128,12 @@ impl QueryMemory {
         registry.register("isobar_query_memory_budget_bytes", help, capacity.clone());
         let help = "Evaluations that were stopped and responses that were aborted to free query memory";
         registry.register("isobar_query_memory_yields", help, yields.clone());
-        drop(self.0.lock_and_update_capacity());
+        drop(self.0.lock_and_update_memory_capacity());
     }
 
     /// Opens the memory account of a new query. Rule queries take precedence over all other
     /// queries.
-    pub(crate) fn open_account(&self, tenant: &TenantId, is_rule: bool) -> Arc<Account> {
+    pub(crate) fn open_query_memory_account(&self, tenant: &TenantId, is_rule: bool) -> Arc<Account> {
         Account::new(Arc::clone(&self.0), tenant.clone(), is_rule, None)
     }
 
@@ -163,13 +163,13 @@ impl Shared {
 
     /// Locks the state, first updating the capacity from the process's memory if the last
     /// measurement is too old.
-    fn lock_and_update_capacity(&self) -> MutexGuard<'_, State> {
+    fn lock_and_update_memory_capacity(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let now = Instant::now();
         if state.measured_at.is_none_or(|measured_at| now - measured_at >= MEASUREMENT_MAX_AGE) {
             state.measured_at = Some(now);
             let non_query_bytes =
-                (self.resident_bytes)().unwrap_or(0).saturating_sub(state.ledger.held_bytes());
+                (self.resident_bytes)().unwrap_or(0).saturating_sub(state.ledger.total_query_memory_bytes());
             // Queries always keep an eighth of the budget, because they are needed to investigate a
             // node that is short of memory.
             state.ledger.capacity =
@@ -180,8 +180,8 @@ impl Shared {
     }
 
     fn preempt_queries_over_capacity(&self) {
-        let mut state = self.lock_and_update_capacity();
-        for id in state.ledger.select_victims_over_capacity() {
+        let mut state = self.lock_and_update_memory_capacity();
+        for id in state.ledger.select_queries_over_memory_capacity() {
             self.preempt_query(&mut state, id);
         }
     }
@@ -189,7 +189,7 @@ impl Shared {
     /// Updates the memory gauge, the peak usage and the turnover. Must be called after each change
     /// to the memory that queries hold.
     fn record_memory_usage(&self, state: &mut State) {
-        let total = state.ledger.held_bytes();
+        let total = state.ledger.total_query_memory_bytes();
         let now = Instant::now();
         if now - state.window_start >= PEAK_WINDOW {
             (state.peaks, state.window_start) = ([0, state.peaks[0]], now);
@@ -225,7 +225,7 @@ impl Shared {
         let tenant = holder.tenant.as_str();
         let bytes = holder.bytes;
         self.preemptions.get_or_create(&[("tenant", tenant.to_owned()), ("stage", stage.to_owned())]).inc();
-        if let Some(count) = self.log.count_events_and_take_if_log_due(1, now.into_std()) {
+        if let Some(count) = self.log.record_events_and_take_count_to_log(1, now.into_std()) {
             tracing::warn!(
                 count,
                 tenant,

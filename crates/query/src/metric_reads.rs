@@ -57,16 +57,16 @@ impl MetricReads {
         }
     }
 
-    fn record_read(&mut self, matchers: &[Matcher], now: i64) {
+    fn record_selector_read(&mut self, matchers: &[Matcher], now: i64) {
         let name_matchers = || matchers.iter().filter(|matcher| matcher.name() == METRIC_NAME);
-        if let Some(name) = name_matchers().find(|matcher| matcher.op() == MatchOp::Equal) {
+        if let Some(name) = name_matchers().find(|matcher| matcher.match_op() == MatchOp::Equal) {
             return self.add_read_count(true, name.value(), (1, now));
         }
 
         // If the selector has a metric name pattern, keep only its name matchers, because dashboard
         // variables create countless variants of the others.
         let has_pattern =
-            name_matchers().any(|matcher| matcher.op() == MatchOp::Regex && !matcher.matches("_"));
+            name_matchers().any(|matcher| matcher.match_op() == MatchOp::Regex && !matcher.matches("_"));
         let kept = matchers
             .iter()
             .filter(|m| if has_pattern { m.name() == METRIC_NAME } else { m.name() != crate::REGION_LABEL });
@@ -76,7 +76,7 @@ impl MetricReads {
     }
 
     /// Adds the read counts of `other` that are still within the retention period at `now`.
-    pub fn merge_unexpired_reads(&mut self, other: &Self, now: i64) {
+    pub fn merge_unexpired_read_counts(&mut self, other: &Self, now: i64) {
         let oldest = now - RETENTION_MS;
         self.since = self.since.min(other.since).max(oldest);
         self.overflowed_at = self.overflowed_at.max(other.overflowed_at).filter(|time| *time >= oldest);
@@ -93,7 +93,7 @@ impl MetricReads {
 pub fn format_matcher(matcher: &Matcher) -> String {
     let is_plain = model::relabel::NameScheme::Legacy.is_valid_label_name(matcher.name());
     let name = if is_plain { matcher.name().to_owned() } else { golang::quote(matcher.name()) };
-    format!("{name}{}{}", matcher.op().as_str(), golang::quote(matcher.value()))
+    format!("{name}{}{}", matcher.match_op().as_str(), golang::quote(matcher.value()))
 }
 
 /// Collects the selectors of the series that `expr` reads. The second argument of `info()` is
@@ -115,13 +115,13 @@ fn collect_selectors<'e>(expr: &'e Expr, found: &mut Vec<Cow<'e, [Matcher]>>) {
 }
 
 impl Frontend {
-    pub(crate) fn count_expr_reads(&self, tenant: &TenantId, expr: &Expr) {
+    pub(crate) fn record_metrics_read_by_expr(&self, tenant: &TenantId, expr: &Expr) {
         let mut selectors = Vec::new();
         collect_selectors(expr, &mut selectors);
-        self.count_selector_reads(tenant, selectors.iter().map(|matchers| &**matchers));
+        self.record_metrics_read_by_selectors(tenant, selectors.iter().map(|matchers| &**matchers));
     }
 
-    pub(crate) fn count_selector_reads<'m>(
+    pub(crate) fn record_metrics_read_by_selectors<'m>(
         &self,
         tenant: &TenantId,
         selectors: impl Iterator<Item = &'m [Matcher]>,
@@ -129,13 +129,19 @@ impl Frontend {
         let now = self.inner().clock.now_ms();
         let mut reads = self.inner().metric_reads.lock();
         for matchers in selectors.filter(|matchers| !matchers.is_empty()) {
-            reads.entry(tenant.clone()).or_insert_with(|| MetricReads::new(now)).record_read(matchers, now);
+            reads
+                .entry(tenant.clone())
+                .or_insert_with(|| MetricReads::new(now))
+                .record_selector_read(matchers, now);
         }
     }
 
     /// Calls `visit` with the metric read statistics collected on this node. `visit` should remove
     /// the entries that it stores elsewhere.
-    pub fn with_metric_reads<T>(&self, visit: impl FnOnce(&mut BTreeMap<TenantId, MetricReads>) -> T) -> T {
+    pub fn with_metric_read_stats<T>(
+        &self,
+        visit: impl FnOnce(&mut BTreeMap<TenantId, MetricReads>) -> T,
+    ) -> T {
         visit(&mut self.inner().metric_reads.lock())
     }
 }
@@ -176,7 +182,7 @@ mod tests {
             "{__name__=~'b.*',x='2'}",
             "{__name__=~'.+','x.y'='\\n'}",
         ] {
-            reads.record_read(&parse_matchers(text), 5);
+            reads.record_selector_read(&parse_matchers(text), 5);
         }
         assert_eq!(reads.names["a"], (2, 5));
         assert_eq!(
@@ -188,11 +194,12 @@ mod tests {
             [(3, 1), (2, 2)]
         );
 
-        (0..MAX_SELECTORS).for_each(|i| reads.record_read(&parse_matchers(&format!("{{x='{i}'}}")), 6));
+        (0..MAX_SELECTORS)
+            .for_each(|i| reads.record_selector_read(&parse_matchers(&format!("{{x='{i}'}}")), 6));
         assert_eq!((reads.selectors.len(), reads.overflowed_at), (MAX_SELECTORS, Some(6)));
 
         let mut later = MetricReads::new(RETENTION_MS);
-        later.merge_unexpired_reads(&reads, RETENTION_MS + 7);
+        later.merge_unexpired_read_counts(&reads, RETENTION_MS + 7);
         assert_eq!(later, MetricReads::new(7));
     }
 }

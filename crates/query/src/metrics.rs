@@ -33,7 +33,7 @@ pub(crate) struct Metrics {
     pub(crate) log_failures: Counter,
 }
 
-fn duration_histogram() -> Histogram {
+fn new_query_duration_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 2.5, 13))
 }
 
@@ -42,8 +42,8 @@ impl Metrics {
     /// `prometheus_engine_queries_concurrent_max`.
     pub(crate) fn register(registry: &mut Registry, max_concurrency: usize) -> Self {
         let metrics = Self {
-            duration: Family::new_with_constructor(duration_histogram),
-            queue: duration_histogram(),
+            duration: Family::new_with_constructor(new_query_duration_histogram),
+            queue: new_query_duration_histogram(),
             failures: Family::default(),
             samples: Counter::default(),
             running: Gauge::default(),

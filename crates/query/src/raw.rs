@@ -29,7 +29,7 @@ impl Frontend {
     /// `accumulator`, the index of the selector and a series with samples, and returns the bytes
     /// that it retains. A series that matches several selectors is visited once for each. `kind`
     /// names the call in metrics and in the table of active queries.
-    pub async fn select_raw<A: Send + 'static>(
+    pub async fn select_raw_samples<A: Send + 'static>(
         &self,
         kind: &'static str,
         selections: Vec<RawSelection>,
@@ -37,10 +37,14 @@ impl Frontend {
         accumulator: A,
         visit: impl FnMut(&mut A, usize, &SeriesData) -> Result<u64, QueryError> + Send + 'static,
     ) -> Result<A, QueryError> {
-        self.run_with_metrics(kind, self.run_raw_select(kind, selections, options, accumulator, visit)).await
+        self.run_query_recording_metrics(
+            kind,
+            self.select_raw_samples_without_metrics(kind, selections, options, accumulator, visit),
+        )
+        .await
     }
 
-    async fn run_raw_select<A: Send + 'static>(
+    async fn select_raw_samples_without_metrics<A: Send + 'static>(
         &self,
         kind: &'static str,
         mut selections: Vec<RawSelection>,
@@ -49,12 +53,12 @@ impl Frontend {
         mut visit: impl FnMut(&mut A, usize, &SeriesData) -> Result<u64, QueryError> + Send + 'static,
     ) -> Result<A, QueryError> {
         for selection in selections.iter_mut().filter(|selection| selection.matchers.is_empty()) {
-            selection.matchers.push(match_all_series()?);
+            selection.matchers.push(matcher_for_all_series()?);
         }
         let selectors: Vec<&[Matcher]> =
             selections.iter().map(|selection| selection.matchers.as_slice()).collect();
         if !options.is_internal {
-            self.count_selector_reads(&options.tenant, selectors.iter().copied());
+            self.record_metrics_read_by_selectors(&options.tenant, selectors.iter().copied());
         }
 
         // Internal reads and rules use the node's limits, because a tenant's query limits must not
@@ -64,7 +68,7 @@ impl Frontend {
             limits = self.tenant_limits(&options.tenant);
         }
         let text = crate::frontend::format_selectors(&selectors[..selectors.len().min(MAX_SHOWN_SELECTORS)]);
-        let call = self.begin_call_with_limits(kind, text, options, limits);
+        let call = self.begin_query_tracking_with_limits(kind, text, options, limits);
         call.active.record_in_active_query_file();
 
         let run = async {
@@ -72,8 +76,12 @@ impl Frontend {
                 .iter()
                 .map(|selection| SelectorScope { matchers: &selection.matchers, range: selection.range })
                 .collect();
-            let region_pool = self.region_read_pool(&call.tenant, &scopes);
-            let local_pool = if options.for_frontend { self.leaf_pool() } else { self.evaluation_pool() };
+            let region_pool = self.region_read_permit_pool(&call.tenant, &scopes);
+            let local_pool = if options.for_frontend {
+                self.query_fragment_permit_pool()
+            } else {
+                self.evaluation_permit_pool()
+            };
             let pool = region_pool.as_deref().unwrap_or(local_pool);
             let permit = pool.acquire_permit(&call.tenant, call.deadline).await?;
 
@@ -96,18 +104,18 @@ impl Frontend {
                         request.budget.count_samples(data.timestamps.len() as u64);
                         let retained_bytes = visit(&mut accumulator, index, &data)?;
                         request.budget.charge_memory(retained_bytes)?;
-                        request.budget.check_may_continue()?;
+                        request.budget.check_cancellation_and_limits()?;
                     }
                 }
                 Ok(accumulator)
             };
             pool.run_on_compute_thread(permit, call.deadline, &call.budget, work).await
         };
-        call.run_cancellable_attempt(run).await
+        call.run_cancellable_query_attempt(run).await
     }
 }
 
 /// Returns a matcher that selects every series, since each has a name.
-fn match_all_series() -> Result<Matcher, QueryError> {
+fn matcher_for_all_series() -> Result<Matcher, QueryError> {
     Matcher::new("__name__", MatchOp::NotEqual, "").map_err(|e| QueryError::Internal(e.to_string()))
 }

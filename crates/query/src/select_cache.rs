@@ -19,8 +19,8 @@ const MAX_CACHE_BYTES: usize = 16 << 20;
 /// Cached series, keyed by the text of their matchers and their time range.
 type CachedSelections = HashMap<(String, TimeRange), Arc<[SeriesData]>>;
 
-/// Caches the series that a selector returned for the later expressions of a batch, which must read
-/// the same snapshots.
+/// Caches the series that a selector returned, for reuse by the other expressions that are
+/// evaluated in the same batch. All of them must read the same storage snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct SelectCache {
     /// The matchers, as text, that occur in more than one selector of the batch. Only their series
@@ -32,7 +32,7 @@ pub(crate) struct SelectCache {
 
 impl SelectCache {
     /// Creates a cache for the selectors that occur more than once in `scopes`.
-    pub(crate) fn for_selectors<'n>(scopes: impl Iterator<Item = &'n SelectorScope<'n>>) -> Self {
+    pub(crate) fn for_repeated_selectors<'n>(scopes: impl Iterator<Item = &'n SelectorScope<'n>>) -> Self {
         let mut seen = HashSet::new();
         let mut repeated = HashSet::new();
         for scope in scopes {
@@ -115,7 +115,8 @@ impl<S: SeriesSource> SeriesSource for CachingSource<S> {
     }
 }
 
-/// Reads series from the source, and caches them once all have been read.
+/// An iterator that passes on the series of an underlying iterator, and caches them once all have
+/// been read.
 struct CachingIter<'a> {
     source: Box<dyn SeriesIter + 'a>,
     cache: &'a SelectCache,
@@ -176,7 +177,7 @@ struct ReplayIter {
 
 impl SeriesIter for ReplayIter {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
-        self.request.budget.check_may_continue()?;
+        self.request.budget.check_cancellation_and_limits()?;
         out.clear();
         let Some(data) = self.series.get(self.next) else { return Ok(false) };
         self.next += 1;
@@ -225,7 +226,7 @@ mod tests {
         }
     }
 
-    fn new_counting_source(series: usize) -> CountingSource {
+    fn new_select_counting_series_source(series: usize) -> CountingSource {
         let mut source = MemorySource::new();
         for index in 0..series {
             let index = index.to_string();
@@ -263,12 +264,12 @@ mod tests {
 
     #[test]
     fn only_repeated_selections_are_cached() {
-        let counting = new_counting_source(3);
+        let counting = new_select_counting_series_source(3);
         let a = [Matcher::equal("__name__", "a")];
         let b = [Matcher::equal("__name__", "b")];
         let range = TimeRange { after: 0, until: 2 };
         let scopes = [&a, &b, &a].map(|matchers| SelectorScope { matchers, range });
-        let cache = Arc::new(SelectCache::for_selectors(scopes.iter()));
+        let cache = Arc::new(SelectCache::for_repeated_selectors(scopes.iter()));
         let source = || CachingSource { source: &counting, cache: Arc::clone(&cache) };
         let take_select_count = || counting.1.swap(0, Ordering::Relaxed);
 
@@ -296,10 +297,10 @@ mod tests {
 
     #[test]
     fn oversized_selection_is_not_cached() {
-        let counting = new_counting_source(2);
+        let counting = new_select_counting_series_source(2);
         let a = [Matcher::equal("__name__", "a")];
         let range = TimeRange { after: 0, until: 2 };
-        let cache = Arc::new(SelectCache::for_selectors(
+        let cache = Arc::new(SelectCache::for_repeated_selectors(
             [SelectorScope { matchers: &a, range }, SelectorScope { matchers: &a, range }].iter(),
         ));
         cache.bytes.store(MAX_CACHE_BYTES - 200, Ordering::Relaxed);

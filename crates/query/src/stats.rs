@@ -77,7 +77,7 @@ pub struct NetworkStats {
 impl NetworkStats {
     /// Adds the traffic counters of `other`, which covers further nodes or regions of the same
     /// query.
-    pub(crate) fn add_traffic(&mut self, other: Self) {
+    pub(crate) fn add_network_traffic(&mut self, other: Self) {
         self.fragments += other.fragments;
         self.fragment_bytes += other.fragment_bytes;
         self.partial_bytes += other.partial_bytes;

@@ -76,7 +76,7 @@ pub(crate) fn expr_to_json(expr: &Expr) -> Value {
 fn selector_to_json(selector: &Selector) -> Value {
     let mut node = modifiers_to_json(&selector.modifiers);
     node["name"] = selector.name.as_str().into();
-    let matcher = |m: &Matcher| json!({"name": m.name(), "value": m.value(), "type": m.op().as_str()});
+    let matcher = |m: &Matcher| json!({"name": m.name(), "value": m.value(), "type": m.match_op().as_str()});
     node["matchers"] = selector.matchers.iter().map(matcher).collect();
     node["anchored"] = (selector.extended == Extended::Anchored).into();
     node["smoothed"] = (selector.extended == Extended::Smoothed).into();

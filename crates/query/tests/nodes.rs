@@ -56,11 +56,11 @@ impl ShardReader for Reader {
         })
     }
 
-    fn shards_may_overlap(&self, _: TimeRange) -> bool {
+    fn series_may_span_shards(&self, _: TimeRange) -> bool {
         self.cluster.overlapping
     }
 
-    fn epoch(&self) -> Epoch {
+    fn shard_map_epoch(&self) -> Epoch {
         // A stale shard map catches up after `stale_reads` reads.
         let behind = self.stale_reads.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         Epoch(self.cluster.epoch.load(Ordering::SeqCst) - u64::from(behind.is_ok()))
@@ -256,7 +256,7 @@ async fn timed_failing_node_is_retried_and_missing_shard_is_named() {
 }
 
 #[tokio::test]
-async fn fragments_are_rejected_until_shard_maps_agree() {
+async fn query_fragments_are_rejected_until_shard_maps_agree() {
     let three_nodes = build_cluster(3, false, &Config::default());
     let expected = run_range_query(&three_nodes.frontends[0], QUERIES[1]).await.unwrap();
 
@@ -274,7 +274,7 @@ async fn fragments_are_rejected_until_shard_maps_agree() {
 }
 
 #[tokio::test]
-async fn malformed_fragment_is_rejected_and_memory_limit_applies_to_fragments() {
+async fn malformed_query_fragment_is_rejected_and_memory_limit_applies_to_fragments() {
     let three_nodes = build_cluster(3, false, &Config::default());
     let leaf = &three_nodes.cluster.leaves.get().unwrap()[0];
     for bytes in [vec![], vec![1, 1, 7], vec![0xf1, b'{'], vec![200; 50]] {
@@ -348,8 +348,8 @@ impl ShardReader for MovingShardsReader {
         Box::pin(std::future::ready(Ok(Arc::new(MovedShard) as _)))
     }
 
-    fn epoch(&self) -> Epoch {
-        self.others.epoch()
+    fn shard_map_epoch(&self) -> Epoch {
+        self.others.shard_map_epoch()
     }
 
     fn group_shards_by_node(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
@@ -375,7 +375,7 @@ async fn shards_that_move_during_a_read_are_read_from_their_new_node() {
     for local_shards in [3, SHARDS] {
         let others = || Arc::clone(&nodes.readers[0]);
         let leaving = || {
-            nodes.frontends[0].with_reader(Arc::new(MovingShardsReader {
+            nodes.frontends[0].with_shard_reader(Arc::new(MovingShardsReader {
                 others: others(),
                 local_shards: local_shards.into(),
             }))
@@ -439,7 +439,7 @@ async fn rule_query_preempts_ad_hoc_queries_on_other_nodes() {
     // An unsent response of the same tenant fills the memory budget, which all test nodes share.
     let slow_client = default_query_options();
     three_nodes.frontends[0].instant_query("vector(1)", 0, &slow_client).await.unwrap();
-    let response = slow_client.memory.hold_for_response(Some(BUDGET), 0).unwrap().unwrap();
+    let response = slow_client.memory.transfer_result_memory_to_response(Some(BUDGET), 0).unwrap().unwrap();
 
     let short_timeout =
         Options { timeout: Some(std::time::Duration::from_millis(300)), ..default_query_options() };

@@ -70,7 +70,7 @@ pub(crate) fn encode_batch(
             }
         };
 
-        write_series_definition(series, table, segment, writer, &mut outcome);
+        write_series_labels_once_per_segment(series, table, segment, writer, &mut outcome);
         for index in samples {
             let sample = batch.samples[index];
             let start = batch.starts.get(index).copied().unwrap_or(0);
@@ -101,7 +101,7 @@ pub(crate) fn encode_batch(
         let sample = Sample { timestamp: mark.timestamp, value: stale_nan() };
         let series_list = (tracked.len() == batch.series.len()).then(|| batch.weak_series_ref());
         for series in table.record_scrape(mark, tracked, series_list) {
-            write_series_definition(series, table, segment, writer, &mut outcome);
+            write_series_labels_once_per_segment(series, table, segment, writer, &mut outcome);
             writer.write_item(&Item::Float { series, sample, start: 0 });
             outcome.samples += 1;
         }
@@ -111,16 +111,16 @@ pub(crate) fn encode_batch(
     outcome
 }
 
-/// Writes the labels that the series number stands for, unless the segment already defines that
-/// number.
-fn write_series_definition(
+/// Writes the labels of the series with this `number` to the remote write queue, unless the queue
+/// segment already has them.
+fn write_series_labels_once_per_segment(
     number: u32,
     table: &mut SeriesTable,
     segment: u64,
     writer: &mut Writer,
     outcome: &mut AppendOutcome,
 ) {
-    if let Some(labels) = table.mark_series_defined(number, segment) {
+    if let Some(labels) = table.mark_series_defined_in_segment(number, segment) {
         let len_before = writer.out.len();
         writer.write_item(&Item::Series { number, labels: labels.as_bytes() });
         outcome.definition_bytes += (writer.out.len() - len_before) as u64;
@@ -136,9 +136,10 @@ mod tests {
 
     use super::*;
 
-    /// A scrape whose series list is cached must produce the same record as one whose list is not.
+    /// A scrape must be encoded as the same queue record whether or not its list of series is
+    /// cached.
     #[test]
-    fn records_do_not_depend_on_the_series_list_cache() {
+    fn queue_records_are_identical_with_and_without_the_series_list_cache() {
         let names: [&[&str]; 4] = [&["a", "b", "c"], &["b", "a"], &["a", "a"], &[]];
         let sample = Sample { timestamp: 0, value: 1.5 };
         let lists = names.map(|names| {

@@ -1,4 +1,5 @@
-//! Persists an endpoint's cursor as it advances.
+//! Persists the cursor of a remote write endpoint: the queue position up to which it has received
+//! all samples.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,13 +11,13 @@ use tokio_util::sync::CancellationToken;
 use crate::cursor::{self, QueueMark};
 use crate::sender::Sender;
 
-/// How often the cursor is persisted, unless a flush or another node is waiting. Samples sent since
-/// the last write are sent again after a crash.
+/// How often a remote write endpoint's queue position is persisted, unless a flush or another node
+/// is waiting. Samples sent since it was last persisted are sent again after a crash.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the endpoint's cursor file in `dir` up to date, starting from its current content
-/// `stored`. Writes it once more when `done` is cancelled.
-pub(crate) async fn run_checkpoint_loop(
+/// Keeps the file in `dir` with the remote write endpoint's queue position up to date, starting
+/// from its current content `stored`. Writes it once more when `done` is cancelled.
+pub(crate) async fn persist_remote_write_cursor_periodically(
     dir: PathBuf,
     sender: Arc<Sender>,
     mut stored: QueueMark,
@@ -35,7 +36,7 @@ pub(crate) async fn run_checkpoint_loop(
             () = outstanding.progress.advanced.notified() => if !outstanding.is_batching_suspended() { continue },
         }
 
-        let mark = outstanding.progress.resume_position();
+        let mark = outstanding.progress.queue_resume_position();
         metrics.set_unacknowledged_samples(outstanding.end.borrow().samples.saturating_sub(mark.samples));
         if mark != stored {
             let path = cursor::file_path(&dir, &destination.settings.name);
@@ -50,8 +51,8 @@ pub(crate) async fn run_checkpoint_loop(
             }
         }
 
-        // Mark the sent records as confirmed even if saving the cursor failed: a full disk on this
-        // node must not block the other nodes.
-        outstanding.confirm_records_before(mark.position);
+        // Mark the sent records of the remote write queue as confirmed even if saving the queue
+        // position failed: a full disk on this node must not block the other nodes.
+        outstanding.confirm_queue_records_before(mark.position);
     }
 }

@@ -31,11 +31,11 @@ pub struct Settings {
     pub convert_nhcb_to_classic: bool,
     /// Whether to log the content of failed requests at `debug` level.
     pub log_failed: bool,
-    /// The number of samples buffered in memory per shard.
+    /// The number of samples buffered in memory per shard of the remote write queue.
     pub capacity: usize,
     /// The maximum number of concurrent requests.
     pub max_shards: usize,
-    /// The minimum number of shards, each of which sends one request at a time.
+    /// The minimum number of remote write queue shards, each of which sends one request at a time.
     pub min_shards: usize,
     /// The maximum number of samples in a request.
     pub max_samples_per_send: usize,

@@ -91,13 +91,13 @@ pub(crate) struct PendingRequest(QueueMark, u64);
 
 impl Progress {
     /// Records that all samples before the queue position `mark` have been put into requests.
-    pub(crate) fn set_read_position(&self, mark: QueueMark) {
+    pub(crate) fn set_queue_read_position(&self, mark: QueueMark) {
         self.state.lock().read_mark = mark;
     }
 
     /// Registers a pending request whose first sample comes from the record at the queue position
     /// `mark`.
-    pub(crate) fn begin_request(&self, mark: QueueMark) -> PendingRequest {
+    pub(crate) fn register_pending_request(&self, mark: QueueMark) -> PendingRequest {
         let mut state = self.state.lock();
         state.request_count += 1;
         let request = PendingRequest(mark, state.request_count);
@@ -106,13 +106,13 @@ impl Progress {
     }
 
     /// Records that a request got its final response and will not be sent again.
-    pub(crate) fn finish_request(&self, request: PendingRequest) {
+    pub(crate) fn remove_pending_request(&self, request: PendingRequest) {
         self.state.lock().pending_requests.remove(&(request.0, request.1));
         self.advanced.notify_one();
     }
 
     /// Returns the position from which sending must resume after a restart.
-    pub(crate) fn resume_position(&self) -> QueueMark {
+    pub(crate) fn queue_resume_position(&self) -> QueueMark {
         let state = self.state.lock();
         state.pending_requests.first().map_or(state.read_mark, |(mark, _)| *mark)
     }
@@ -122,24 +122,24 @@ impl Progress {
 mod tests {
     use super::*;
 
-    fn queue_mark_at_offset(offset: u64) -> QueueMark {
+    fn queue_position_at_offset(offset: u64) -> QueueMark {
         QueueMark { position: Position { segment: 1, offset }, samples: offset }
     }
 
     #[test]
     fn cursor_does_not_advance_past_the_oldest_pending_request() {
         let progress = Progress::default();
-        let first = progress.begin_request(queue_mark_at_offset(1));
-        let second = progress.begin_request(queue_mark_at_offset(1));
-        progress.set_read_position(queue_mark_at_offset(5));
-        let third = progress.begin_request(queue_mark_at_offset(5));
-        progress.finish_request(second);
-        assert_eq!(progress.resume_position(), queue_mark_at_offset(1));
-        progress.finish_request(first);
-        assert_eq!(progress.resume_position(), queue_mark_at_offset(5));
-        progress.set_read_position(queue_mark_at_offset(9));
-        progress.finish_request(third);
-        assert_eq!(progress.resume_position(), queue_mark_at_offset(9));
+        let first = progress.register_pending_request(queue_position_at_offset(1));
+        let second = progress.register_pending_request(queue_position_at_offset(1));
+        progress.set_queue_read_position(queue_position_at_offset(5));
+        let third = progress.register_pending_request(queue_position_at_offset(5));
+        progress.remove_pending_request(second);
+        assert_eq!(progress.queue_resume_position(), queue_position_at_offset(1));
+        progress.remove_pending_request(first);
+        assert_eq!(progress.queue_resume_position(), queue_position_at_offset(5));
+        progress.set_queue_read_position(queue_position_at_offset(9));
+        progress.remove_pending_request(third);
+        assert_eq!(progress.queue_resume_position(), queue_position_at_offset(9));
     }
 
     #[test]
@@ -147,8 +147,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = file_path(dir.path(), "a");
         assert_eq!(load_cursor_file(&file).unwrap(), None);
-        store_cursor_file(&file, queue_mark_at_offset(7)).unwrap();
-        assert_eq!(load_cursor_file(&file).unwrap(), Some(queue_mark_at_offset(7)));
+        store_cursor_file(&file, queue_position_at_offset(7)).unwrap();
+        assert_eq!(load_cursor_file(&file).unwrap(), Some(queue_position_at_offset(7)));
         std::fs::write(&file, "7").unwrap();
         assert_eq!(load_cursor_file(&file).unwrap(), Some(QueueMark::default()));
         remove_cursor_files_except(dir.path(), ["b"].into_iter()).unwrap();

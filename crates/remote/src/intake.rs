@@ -45,7 +45,7 @@ impl Intake {
     ) -> (Self, watch::Receiver<QueueEnd>) {
         let (jobs, incoming) = mpsc::channel(MAX_PENDING_BATCHES);
         let (end_sender, end_receiver) = watch::channel(journal.queue_end());
-        tokio::spawn(run_append_loop(journal, incoming, end_sender, endpoint_progress, metrics));
+        tokio::spawn(run_queue_append_loop(journal, incoming, end_sender, endpoint_progress, metrics));
         (Self(jobs), end_receiver)
     }
 
@@ -59,7 +59,7 @@ impl Intake {
     }
 }
 
-async fn run_append_loop(
+async fn run_queue_append_loop(
     mut journal: Journal,
     mut incoming: mpsc::Receiver<AppendJob>,
     end: watch::Sender<QueueEnd>,
@@ -69,7 +69,7 @@ async fn run_append_loop(
     let mut jobs = Vec::new();
     loop {
         let check_timer = async {
-            match journal.may_have_missing_targets() {
+            match journal.may_have_overdue_targets() {
                 true => tokio::time::sleep(MISSING_TARGET_CHECK_INTERVAL).await,
                 false => std::future::pending().await,
             }
@@ -95,7 +95,7 @@ async fn run_append_loop(
             endpoint_progress.retain(|progress| progress.strong_count() > 0);
             endpoint_progress
                 .iter()
-                .filter_map(|progress| Some(progress.upgrade()?.resume_position().position))
+                .filter_map(|progress| Some(progress.upgrade()?.queue_resume_position().position))
                 .min()
         };
 
@@ -119,7 +119,7 @@ async fn run_append_loop(
                 let sum = |field: fn(&WriteReport) -> u64| reports.iter().map(field).sum();
                 let counts =
                     [sum(|r| r.written.samples), sum(|r| r.written.histograms), sum(|r| r.written.exemplars)];
-                metrics.record_incoming(counts, journal.queue_end().max_timestamp);
+                metrics.record_enqueued_counts(counts, journal.queue_end().max_timestamp);
                 for (report, responder) in reports.into_iter().zip(responders) {
                     // A send error is ignored, because the caller may no longer be waiting for the
                     // report.

@@ -101,7 +101,7 @@ impl Journal {
             let file = File::open(segment::file_path(&limits.dir, last.number))?;
             let mut offset = HEADER_BYTES;
             loop {
-                let chunk = segment::read_chunk(&file, last.number, offset, last.bytes)?;
+                let chunk = segment::read_segment_records(&file, last.number, offset, last.bytes)?;
                 let Some(record) = chunk.records.last() else { break };
                 (offset, samples) = (chunk.next_offset, record.samples_before + u64::from(record.samples));
             }
@@ -167,9 +167,9 @@ impl Journal {
         let mut end = self.end;
         let mut records = Vec::new();
         let mut reports = Vec::with_capacity(batches.len());
-        let missing = self.empty_scrapes_for_missing_targets(now);
+        let missing = self.empty_scrapes_for_overdue_targets(now);
         for batch in batches.iter().chain(&missing) {
-            let mut writer = Writer::with_reserved_prefix(RECORD_HEADER_BYTES);
+            let mut writer = Writer::with_reserved_header_bytes(RECORD_HEADER_BYTES);
             writer.write_item(&Item::Received(now));
             let empty_len = writer.out.len();
             let outcome = encode_batch(batch, &mut self.table, end.position.segment, &mut writer);
@@ -198,9 +198,9 @@ impl Journal {
 
     /// Returns an empty scrape batch for each target that has not been scraped since the journal
     /// was opened, to mark its series stale.
-    fn empty_scrapes_for_missing_targets(&self, now: i64) -> Vec<WriteBatch> {
+    fn empty_scrapes_for_overdue_targets(&self, now: i64) -> Vec<WriteBatch> {
         let missing = if self.limits.is_sole_scraper {
-            self.table.missing_targets(self.opened_at, now)
+            self.table.targets_overdue_since_restart(self.opened_at, now)
         } else {
             Vec::new()
         };
@@ -214,8 +214,8 @@ impl Journal {
 
     /// Whether some targets may not have been scraped since the restart. If so, [`Journal::append`]
     /// may have staleness markers to write even without any batch.
-    pub(crate) fn may_have_missing_targets(&self) -> bool {
-        self.limits.is_sole_scraper && self.table.has_recovered_targets()
+    pub(crate) fn may_have_overdue_targets(&self) -> bool {
+        self.limits.is_sole_scraper && self.table.has_targets_unscraped_since_restart()
     }
 
     fn write_and_sync(&mut self, records: &[u8]) -> io::Result<()> {
@@ -254,7 +254,8 @@ impl Journal {
     pub(crate) fn remove_sent_segments(&mut self, until: Position) -> io::Result<()> {
         while self.segments.len() > 1
             && self.segments[0].number < until.segment
-            && (self.segments.len() > 2 || !self.table.may_hold_last_scrape(self.segments[0].number))
+            && (self.segments.len() > 2
+                || !self.table.segment_may_hold_a_last_scrape(self.segments[0].number))
         {
             self.remove_oldest_segment()?;
         }

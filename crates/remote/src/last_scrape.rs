@@ -34,13 +34,13 @@ pub(crate) fn read_last_scrapes(dir: &Path, segments: &[u64]) -> io::Result<Hash
         let mut offset = HEADER_BYTES;
         let mut series = HashMap::new();
         loop {
-            let chunk = segment::read_chunk(&file, *number, offset, end)?;
+            let chunk = segment::read_segment_records(&file, *number, offset, end)?;
             if chunk.records.is_empty() {
                 break;
             }
             offset = chunk.next_offset;
             for record in &chunk.records {
-                replay_record(
+                update_last_scrapes_from_record(
                     ItemReader::new(&chunk.bytes[record.payload.clone()]),
                     &mut series,
                     &mut targets,
@@ -53,16 +53,16 @@ pub(crate) fn read_last_scrapes(dir: &Path, segments: &[u64]) -> io::Result<Hash
 
 /// Updates the last scrapes in `targets` from one queue record. `series` holds the series that the
 /// record's segment has defined so far.
-fn replay_record(
+fn update_last_scrapes_from_record(
     mut items: ItemReader<'_>,
     series: &mut HashMap<u32, Labels>,
     targets: &mut HashMap<u64, LastScrape>,
 ) {
     let mut present = Vec::new();
-    while let Ok(Some(item)) = items.next_item() {
+    while let Ok(Some(item)) = items.decode_next_record_item() {
         match item {
             Item::Series { number, labels } => {
-                if let Ok(labels) = Labels::from_canonical(labels) {
+                if let Ok(labels) = Labels::from_canonical_bytes(labels) {
                     series.insert(number, labels);
                 }
             }

@@ -99,7 +99,7 @@ struct ActiveQueue {
 }
 
 impl ActiveQueue {
-    async fn stop_and_wait(self) {
+    async fn stop_queue_and_wait(self) {
         self.stop.cancel();
         // Joining the task fails only if it panicked, which leaves the endpoint's cursor unchanged.
         let _ = self.task.await;
@@ -149,7 +149,7 @@ impl RemoteWriter {
 
         for active in changed.iter().filter_map(|name| running.queues.remove(name)).collect::<Vec<_>>() {
             let metrics = active.metrics.clone();
-            active.stop_and_wait().await;
+            active.stop_queue_and_wait().await;
             metrics.remove_metric_series();
         }
 
@@ -196,7 +196,7 @@ impl RemoteWriter {
                     mark
                 }
             };
-            let active = self.start_queue(destination, start_mark, end.clone());
+            let active = self.start_remote_write_queue(destination, start_mark, end.clone());
             running.queues.insert(name, active);
         }
 
@@ -206,7 +206,7 @@ impl RemoteWriter {
         Ok(())
     }
 
-    fn outstanding_records_by_endpoint(
+    fn unconfirmed_queue_records_by_endpoint(
         &self,
     ) -> Result<Arc<BTreeMap<String, Arc<UnconfirmedRecords>>>, Failure> {
         let not_open =
@@ -214,15 +214,15 @@ impl RemoteWriter {
         self.outstanding.load_full().ok_or_else(not_open)
     }
 
-    /// Handles a status request that another node sent with [`Peers::request_status`].
+    /// Handles a status request that another node sent with [`Peers::request_peer_queue_status`].
     pub fn handle_status_request(&self, request: &[u8]) -> Result<Vec<u8>, Failure> {
         // A request that cannot be decoded gets an empty response, which a node of another version
         // treats as "unsupported".
         let Some(request) = StatusRequest::decode(request) else { return Ok(Vec::new()) };
         let status = self
-            .outstanding_records_by_endpoint()?
+            .unconfirmed_queue_records_by_endpoint()?
             .get(&request.endpoint)
-            .map(|queue| queue.build_status_response(&request));
+            .map(|queue| queue.build_queue_status_response(&request));
         Ok(status.unwrap_or_default().encode())
     }
 
@@ -230,13 +230,13 @@ impl RemoteWriter {
     /// Returns each endpoint that has not confirmed all of them by then, with its number of
     /// unconfirmed samples.
     pub async fn flush(&self, timeout: Duration) -> Result<Vec<(String, u64)>, Failure> {
-        let queues = self.outstanding_records_by_endpoint()?;
+        let queues = self.unconfirmed_queue_records_by_endpoint()?;
         let deadline = tokio::time::Instant::now() + timeout;
         let accepted = queues.values().next().map_or(0, |queue| queue.end.borrow().samples);
         loop {
             queues.values().for_each(|queue| queue.suspend_batching());
             let remaining = |queue: &UnconfirmedRecords| {
-                accepted.saturating_sub(queue.progress.resume_position().samples)
+                accepted.saturating_sub(queue.progress.queue_resume_position().samples)
             };
             let unsent = queues.iter().map(|(name, queue)| (name.clone(), remaining(queue)));
             let unsent: Vec<_> = unsent.filter(|(_, samples)| *samples > 0).collect();
@@ -247,7 +247,7 @@ impl RemoteWriter {
         }
     }
 
-    fn start_queue(
+    fn start_remote_write_queue(
         &self,
         destination: Destination,
         start_mark: QueueMark,
@@ -258,7 +258,8 @@ impl RemoteWriter {
             Arc::clone(&self.clock),
             destination.settings.batch_send_deadline,
         ));
-        let metrics = self.metrics.for_endpoint(&destination.settings.name, &destination.settings.url);
+        let metrics =
+            self.metrics.metrics_for_endpoint(&destination.settings.name, &destination.settings.url);
         let stop = CancellationToken::new();
 
         let sender = Arc::new(Sender {
@@ -272,7 +273,7 @@ impl RemoteWriter {
 
         let queue = Queue::new(self.limits.dir.clone(), sender, self.peers.clone(), start_mark);
         self.endpoint_progress.lock().push(Arc::downgrade(&outstanding.progress));
-        ActiveQueue { destination, metrics, outstanding, stop, task: tokio::spawn(queue.run()) }
+        ActiveQueue { destination, metrics, outstanding, stop, task: tokio::spawn(queue.run_send_loop()) }
     }
 
     /// Deletes the queue directory to free its disk space. Called when no endpoint is configured.
@@ -294,8 +295,9 @@ impl RemoteWriter {
         for active in queues.into_values() {
             let name = active.destination.settings.name.clone();
             let queue = Arc::clone(&active.outstanding);
-            active.stop_and_wait().await;
-            let samples = queue.end.borrow().samples.saturating_sub(queue.progress.resume_position().samples);
+            active.stop_queue_and_wait().await;
+            let samples =
+                queue.end.borrow().samples.saturating_sub(queue.progress.queue_resume_position().samples);
             if samples > 0 {
                 tracing::warn!(remote = %name, samples, "samples stay in the remote write queue until the next start");
             }

@@ -24,7 +24,7 @@ pub(crate) struct PendingRecord {
 }
 
 impl PendingRecord {
-    pub(crate) fn item_reader(&self) -> ItemReader<'_> {
+    pub(crate) fn queue_item_reader(&self) -> ItemReader<'_> {
         ItemReader::new(&self.chunk.bytes[self.record.payload.clone()])
     }
 }
@@ -50,11 +50,16 @@ impl Lookahead {
         end: Position,
         with_keys: bool,
     ) -> io::Result<Vec<PendingRecord>> {
-        let Some(chunk) = self.reader.read_next_chunk(end)?.map(Arc::new) else { return Ok(Vec::new()) };
+        let Some(chunk) = self.reader.read_next_record_batch(end)?.map(Arc::new) else {
+            return Ok(Vec::new());
+        };
         let to_pending = |record: &Record| {
             let items = ItemReader::new(&chunk.bytes[record.payload.clone()]);
-            let summary =
-                self.keys.as_mut().map(|keys| summarise_record(items, keys, with_keys)).unwrap_or_default();
+            let summary = self
+                .keys
+                .as_mut()
+                .map(|keys| summarise_queue_record(items, keys, with_keys))
+                .unwrap_or_default();
             let summary = Arc::new(RecordSummary { position: record.position, ..summary });
             PendingRecord { chunk: Arc::clone(&chunk), record: record.clone(), summary }
         };
@@ -62,7 +67,7 @@ impl Lookahead {
     }
 }
 
-fn summarise_record(
+fn summarise_queue_record(
     mut items: ItemReader<'_>,
     key_by_number: &mut Vec<u64>,
     with_keys: bool,
@@ -71,7 +76,7 @@ fn summarise_record(
     let mut received = None;
     let mut max_timestamp = i64::MIN;
     // A decoding error just ends this loop; the corruption is reported when the record is sent.
-    while let Ok(Some(item)) = items.next_item() {
+    while let Ok(Some(item)) = items.decode_next_record_item() {
         let (series, timestamp) = match item {
             Item::Float { series, sample, .. } => (series, sample.timestamp),
             Item::Histogram { series, timestamp, .. } => (series, timestamp),

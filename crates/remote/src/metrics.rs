@@ -198,7 +198,7 @@ impl Metrics {
 
     /// Counts the samples, histograms and exemplars added to the queue. `max_timestamp` is the
     /// newest timestamp in milliseconds.
-    pub(crate) fn record_incoming(&self, counts: [u64; 3], max_timestamp: i64) {
+    pub(crate) fn record_enqueued_counts(&self, counts: [u64; 3], max_timestamp: i64) {
         for (counter, count) in self.incoming.iter().zip(counts) {
             counter.inc_by(count);
         }
@@ -207,7 +207,7 @@ impl Metrics {
 
     /// Returns the metrics of one endpoint, and creates its counters so that they are exported from
     /// now on.
-    pub(crate) fn for_endpoint(&self, name: &str, url: &str) -> EndpointMetrics {
+    pub(crate) fn metrics_for_endpoint(&self, name: &str, url: &str) -> EndpointMetrics {
         let labels = EndpointLabels { remote_name: name.to_owned(), url: url.to_owned() };
         let metrics = EndpointMetrics { families: self.clone(), labels };
         for family in
@@ -237,7 +237,7 @@ impl EndpointMetrics {
 
     /// Counts one occasion on which samples were sent without waiting for older samples on another
     /// node.
-    pub(crate) fn record_ordering_skipped(&self, reason: &'static str) {
+    pub(crate) fn record_unordered_send(&self, reason: &'static str) {
         self.families.order_lost.get_or_create(&self.labels_with_reason(reason)).inc();
     }
 

@@ -40,9 +40,11 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// assumed to have the same cause.
 const CONFLICT_GAP: Duration = Duration::from_secs(10);
 
-/// The `reason` label for giving up on waiting for another node.
+/// The `reason` label value for samples that remote write sends after it has given up waiting for
+/// another node's older samples.
 const NODE_UNAVAILABLE: &str = "node_unavailable";
-/// The `reason` label for queues that waited for each other in a cycle.
+/// The `reason` label value for samples that are sent because the remote write queues of several
+/// nodes waited for each other in a cycle.
 const CONFLICT: &str = "conflict";
 /// All values of the `reason` label for samples that are sent without waiting for another node.
 pub(crate) const ORDER_LOST_REASONS: [&str; 2] = [NODE_UNAVAILABLE, CONFLICT];
@@ -60,7 +62,7 @@ pub trait Peers: Send + Sync {
     /// Sends a status request to `node`, which handles it with
     /// [`crate::RemoteWriter::handle_status_request`]. Returns `None` if the node's version does
     /// not support the request.
-    fn request_status(
+    fn request_peer_queue_status(
         &self,
         node: NodeId,
         request: Vec<u8>,
@@ -114,16 +116,18 @@ impl SendOrder {
             self.peer_states.values_mut().for_each(|peer| peer.is_skipped |= peer.is_down);
         }
 
-        let is_unblocked =
-            |record: &&Arc<RecordSummary>| !self.peer_states.values().any(|peer| peer.blocks_record(record));
+        let is_unblocked = |record: &&Arc<RecordSummary>| {
+            !self.peer_states.values().any(|peer| peer.must_record_wait_for_peer(record))
+        };
         let mut count = records.iter().take_while(is_unblocked).count();
         for peer in self.peer_states.values_mut() {
-            peer.is_awaited = records.get(count).is_some_and(|next| peer.window.has_older_sample(next));
+            peer.is_awaited =
+                records.get(count).is_some_and(|next| peer.window.has_older_unconfirmed_sample(next));
         }
 
         if let (0, Some(first)) = (count, records.first()) {
             if !self.must_break_wait_cycle(first) {
-                self.handle_blocked_queue(first).await;
+                self.time_out_peers_blocking_queue(first).await;
                 return 0;
             }
             count = self.record_ordering_conflict().min(records.len());
@@ -148,7 +152,7 @@ impl SendOrder {
         // Joining a status request task fails only when the process is shutting down.
         while let Some(Ok((node, response))) = requests.join_next().await {
             if let Some(peer) = self.peer_states.get_mut(&node) {
-                peer.apply_status_response(response, &self.peers, node);
+                peer.update_peer_from_status_response(response, &self.peers, node);
             }
         }
     }
@@ -159,13 +163,15 @@ impl SendOrder {
     /// arrived out of order can cause such a cycle.
     fn must_break_wait_cycle(&self, first: &RecordSummary) -> bool {
         let blockers_of = |record: &RecordSummary, except: NodeId| -> Vec<NodeId> {
-            let others =
-                self.peer_states.iter().filter(|(node, peer)| **node != except && peer.blocks_record(record));
+            let others = self
+                .peer_states
+                .iter()
+                .filter(|(node, peer)| **node != except && peer.must_record_wait_for_peer(record));
             others.map(|(node, _)| *node).collect()
         };
 
         let local_id = self.peers.local_node_id();
-        self.sender.outstanding.with_unconfirmed_window(|local_window, has_more| {
+        self.sender.outstanding.with_unconfirmed_records_locked(|local_window, has_more| {
             let mut to_visit = blockers_of(first, local_id);
             let mut visited = BTreeSet::new();
             let mut is_cycle = false;
@@ -176,15 +182,15 @@ impl SendOrder {
 
                 let peer = self.peer_states.get(&node).filter(|peer| !peer.is_down);
                 let Some(head) = peer.and_then(|peer| peer.window.records.front()) else { return false };
-                let waits_for_us = local_window.has_older_sample(head)
-                    || has_more && !local_window.covers_receive_time(head);
+                let waits_for_us = local_window.has_older_unconfirmed_sample(head)
+                    || has_more && !local_window.extends_to_receive_time_of(head);
                 let next_blockers = blockers_of(head, node);
                 if !waits_for_us && next_blockers.is_empty() {
                     return false;
                 }
 
-                // If a node that waits for this node has an older record, that node breaks the wait
-                // cycle instead.
+                // If a node that waits for this node has an older remote write queue record, that
+                // node breaks the wait cycle instead.
                 if waits_for_us && (head.received_at, node) < (first.received_at, local_id) {
                     return false;
                 }
@@ -201,7 +207,7 @@ impl SendOrder {
         let previous = self.conflicts.filter(|(last, _)| last.elapsed() < CONFLICT_GAP);
         let consecutive = previous.map_or(0, |(_, count)| count.saturating_add(1));
         self.conflicts = Some((Instant::now(), consecutive));
-        self.sender.metrics.record_ordering_skipped(CONFLICT);
+        self.sender.metrics.record_unordered_send(CONFLICT);
         if consecutive == 0 {
             let settings = &self.sender.destination.settings;
             tracing::warn!(remote = %settings.name, url = %settings.url, "nodes received samples of a series out of order; they are sent in the order of arrival");
@@ -211,20 +217,20 @@ impl SendOrder {
 
     /// Logs a long wait for other nodes, and stops waiting for those that have exceeded their
     /// timeout.
-    async fn handle_blocked_queue(&mut self, first: &RecordSummary) {
+    async fn time_out_peers_blocking_queue(&mut self, first: &RecordSummary) {
         let (next_probe, is_logged) = *self.stalled.get_or_insert((Instant::now() + PROBE_INTERVAL, false));
         if Instant::now() < next_probe {
             return;
         }
 
-        // Probe the endpoint first: while it is down, nothing is gained by no longer waiting for
-        // another node.
+        // Probe the remote write endpoint first: while it is down, giving up the wait for another
+        // node gains nothing.
         let is_up = self.sender.probe_endpoint().await;
         self.stalled = Some((Instant::now() + PROBE_INTERVAL, is_logged || is_up));
 
         let settings = &self.sender.destination.settings;
         for peer in self.peer_states.values_mut() {
-            if !is_up || !peer.blocks_record(first) {
+            if !is_up || !peer.must_record_wait_for_peer(first) {
                 peer.stuck_since = None;
                 continue;
             }
@@ -241,7 +247,7 @@ impl SendOrder {
             };
             if peer.stuck_since.get_or_insert_with(Instant::now).elapsed() >= timeout {
                 peer.is_skipped = true;
-                self.sender.metrics.record_ordering_skipped(NODE_UNAVAILABLE);
+                self.sender.metrics.record_unordered_send(NODE_UNAVAILABLE);
                 tracing::warn!(remote = %settings.name, url = %settings.url, %node, down = peer.is_down, waited = ?timeout, "remote write no longer waits for another node; the endpoint may reject that node's samples as out of order");
             }
         }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use formats::remote_write::encode::{
-    PreparedSeries, RequestBuilder, Version, decode_histogram, find_metadata,
+    PreparedSeries, RequestBuilder, Version, decode_histogram, find_metric_family_metadata,
 };
 use model::relabel::relabel;
 use model::{Labels, LabelsBuilder, MetricMetadata, is_stale};
@@ -34,16 +34,16 @@ const RESHARD_TOLERANCE: f64 = 0.3;
 /// The fraction of the backlog to catch up on per second.
 const BACKLOG_CATCH_UP_RATE: f64 = 0.05;
 /// The maximum number of metric families whose metadata is kept. More than that indicates a faulty
-/// source.
+/// source of metrics.
 const MAX_FAMILIES: usize = 100_000;
 
-/// The state that the queue of one endpoint keeps for a series.
+/// The state that the send queue of one remote write endpoint keeps for a series.
 #[derive(Debug)]
 struct EndpointSeries {
     labels: Labels,
     /// The series with external labels and relabelling applied, or `None` if relabelling drops it.
     outgoing: Option<PreparedSeries>,
-    /// The hash that selects the shard of the series.
+    /// The hash of the relabelled series, which selects its shard of the send queue.
     hash: u64,
     /// The cached metadata of the series' family, with the metadata version at which it was looked
     /// up.
@@ -65,24 +65,25 @@ struct Shard {
     task: JoinHandle<()>,
 }
 
-/// Sends the records of the on-disk queue to one endpoint.
+/// Sends the records of the on-disk remote write queue to one remote write endpoint.
 pub(crate) struct Queue {
     pub(crate) dir: PathBuf,
     pub(crate) sender: Arc<Sender>,
     pub(crate) end: watch::Receiver<QueueEnd>,
-    /// The position up to which records have been put into requests.
+    /// The position in the on-disk queue up to which records have been put into remote write
+    /// requests.
     read_mark: QueueMark,
     /// The position at which sending resumes. Earlier records are read only for their series
     /// definitions and metadata.
     start_mark: QueueMark,
     /// The queue reader; `None` before the first read and while a blocking read uses it.
     lookahead: Option<Lookahead>,
-    /// The position up to which the queue has been read. If that is the end of the queue, also the
-    /// same position with its sample count.
+    /// The position up to which the on-disk queue has been read. If that is the end of the queue,
+    /// the second element is the same position with its sample count.
     scanned: (Position, Option<QueueMark>),
     pending_records: VecDeque<PendingRecord>,
     pending_bytes: usize,
-    /// Coordinates the send order with other nodes; `None` in agent mode.
+    /// Coordinates with other nodes the order in which samples are sent; `None` in agent mode.
     order: Option<SendOrder>,
     /// The time at which the queue first observed the stop signal.
     stopped_at: OnceLock<Instant>,
@@ -108,7 +109,7 @@ impl Queue {
     ) -> Self {
         let end = sender.outstanding.end.clone();
         let last_reshard_check = (Instant::now(), *end.borrow());
-        sender.outstanding.progress.set_read_position(start_mark);
+        sender.outstanding.progress.set_queue_read_position(start_mark);
 
         let mut queue = Self {
             dir,
@@ -132,7 +133,7 @@ impl Queue {
         queue
     }
 
-    async fn process_record(&mut self, pending: &PendingRecord) -> Result<(), Stopped> {
+    async fn batch_queue_record_for_sending(&mut self, pending: &PendingRecord) -> Result<(), Stopped> {
         let record = &pending.record;
         let mark = Some(QueueMark { position: record.position, samples: record.samples_before })
             .filter(|mark| mark.position >= self.start_mark.position);
@@ -143,13 +144,13 @@ impl Queue {
                 tracing::error!(remote = %settings.name, url = %settings.url, samples = dropped, "dropped unsent samples: the remote write queue reached its size or age limit, or the disk was full");
                 self.sender.metrics.record_dropped_items(0, QUEUE_LIMIT, dropped);
             }
-            self.sender.outstanding.progress.set_read_position(mark);
+            self.sender.outstanding.progress.set_queue_read_position(mark);
         }
 
-        let mut items = pending.item_reader();
+        let mut items = pending.queue_item_reader();
         loop {
-            match items.next_item() {
-                Ok(Some(item)) => self.process_record_item(&item, mark).await?,
+            match items.decode_next_record_item() {
+                Ok(Some(item)) => self.batch_queue_item_for_sending(&item, mark).await?,
                 Ok(None) => break,
                 Err(_) => {
                     let Position { segment, offset } = record.position;
@@ -168,17 +169,22 @@ impl Queue {
                 position: record.end_position(),
                 samples: record.samples_before + u64::from(record.samples),
             };
-            self.sender.outstanding.progress.set_read_position(self.read_mark);
+            self.sender.outstanding.progress.set_queue_read_position(self.read_mark);
         }
         Ok(())
     }
 
-    /// Processes one item of the queue record at position `mark`. If `mark` is `None`, the record
-    /// was already sent, and only series definitions and metadata are applied.
-    async fn process_record_item(&mut self, item: &Item<'_>, mark: Option<QueueMark>) -> Result<(), Stopped> {
+    /// Adds one item (such as a sample or an exemplar) of the queue record at position `mark` to
+    /// its shard's batch. If `mark` is `None`, the record was already sent, and only series
+    /// definitions and metadata are stored.
+    async fn batch_queue_item_for_sending(
+        &mut self,
+        item: &Item<'_>,
+        mark: Option<QueueMark>,
+    ) -> Result<(), Stopped> {
         let (series, kind, timestamp) = match item {
             Item::Series { number, labels } => {
-                self.define_series(*number as usize, labels);
+                self.register_series_labels(*number as usize, labels);
                 return Ok(());
             }
             Item::Metadata(metadata) => {
@@ -229,8 +235,9 @@ impl Queue {
         }
 
         if settings.version == Version::V2 && state.metadata.0 != self.metadata_version {
-            let found =
-                find_metadata(&state.labels, |family| self.metadata.get(family).map(|metadata| &**metadata));
+            let found = find_metric_family_metadata(&state.labels, |family| {
+                self.metadata.get(family).map(|metadata| &**metadata)
+            });
             state.metadata =
                 (self.metadata_version, found.map(|metadata| Arc::clone(&self.metadata[&metadata.family])));
         }
@@ -239,7 +246,7 @@ impl Queue {
         let shard_index = (state.hash % self.shards.len() as u64) as usize;
         let shard = &mut self.shards[shard_index];
         if shard.pending_request.is_none() {
-            shard.pending_request = Some(self.sender.outstanding.progress.begin_request(mark));
+            shard.pending_request = Some(self.sender.outstanding.progress.register_pending_request(mark));
             shard.send_deadline = Instant::now() + settings.batch_send_deadline;
         }
         for (series, sample) in classic.iter().flatten() {
@@ -247,8 +254,8 @@ impl Queue {
             shard.counts[0] += 1;
         }
 
-        // The original item is not sent if it is a histogram that was converted to classic series,
-        // or a staleness marker that ends those series.
+        // The original sample is not sent if it is a native histogram that was converted to classic
+        // series, or a staleness marker that ends those series.
         let is_replaced = match item {
             Item::Float { sample, .. } => classic.is_some() && is_stale(sample.value),
             _ => classic.is_some(),
@@ -273,19 +280,20 @@ impl Queue {
         Ok(())
     }
 
-    /// Records the labels that a series number stands for from now on.
-    fn define_series(&mut self, number: usize, labels: &[u8]) {
+    /// Records the labels that series `number` stands for in the queue records that follow.
+    fn register_series_labels(&mut self, number: usize, labels: &[u8]) {
         if self.series.len() <= number {
             self.series.resize_with(number + 1, || None);
         }
 
         let slot = &mut self.series[number];
-        // Every segment repeats the series definition, so the labels are often unchanged.
+        // Every segment file of the queue repeats the series definition, so the labels are often
+        // unchanged.
         if slot.as_ref().is_some_and(|existing| existing.labels.as_bytes() == labels) {
             return;
         }
 
-        *slot = Labels::from_canonical(labels).ok().map(|labels| {
+        *slot = Labels::from_canonical_bytes(labels).ok().map(|labels| {
             let settings = &self.sender.destination.settings;
             let mut builder = LabelsBuilder::from_labels(&labels);
             for (name, value) in &settings.external_labels {
@@ -313,15 +321,16 @@ impl Queue {
         self.metadata_version += 1;
     }
 
-    /// Takes the batch of a shard as a request. Returns `None` if the shard has no batch.
-    fn take_request(&mut self, shard_index: usize) -> Option<OutgoingRequest> {
+    /// Takes the samples batched in a queue shard as a remote write request. Returns `None` if the
+    /// shard has no batch.
+    fn take_shard_batch_as_request(&mut self, shard_index: usize) -> Option<OutgoingRequest> {
         let shard = &mut self.shards[shard_index];
         let pending_request = shard.pending_request.take()?;
         let counts = std::mem::take(&mut shard.counts);
         self.sender.metrics.adjust_pending_gauges(counts, 1);
         self.sender.metrics.set_highest_queued_timestamp(shard.max_timestamp);
         Some(OutgoingRequest {
-            body: shard.builder.take_request(),
+            body: shard.builder.take_encoded_request(),
             counts,
             max_timestamp: shard.max_timestamp,
             pending_request: Some(pending_request),
@@ -330,7 +339,7 @@ impl Queue {
 
     /// Hands the batch of a shard to its sender task. Waits while that task's channel is full.
     async fn flush_shard(&mut self, shard_index: usize) -> Result<(), Stopped> {
-        match self.take_request(shard_index) {
+        match self.take_shard_batch_as_request(shard_index) {
             Some(request) => self.enqueue_request(shard_index, request).await,
             None => Ok(()),
         }
@@ -366,7 +375,7 @@ impl Queue {
             self.enqueue_request(
                 0,
                 OutgoingRequest {
-                    body: builder.take_request(),
+                    body: builder.take_encoded_request(),
                     counts,
                     max_timestamp: 0,
                     pending_request: None,
@@ -407,7 +416,7 @@ impl Queue {
     /// first, because otherwise the samples of a series could be reordered.
     async fn adjust_shard_count(&mut self) -> Result<(), Stopped> {
         let end = *self.end.borrow();
-        let sent = self.sender.outstanding.progress.resume_position();
+        let sent = self.sender.outstanding.progress.queue_resume_position();
         let (since, previous_end) = std::mem::replace(&mut self.last_reshard_check, (Instant::now(), end));
         let incoming_rate =
             (end.samples - previous_end.samples) as f64 / since.elapsed().as_secs_f64().max(1.0);

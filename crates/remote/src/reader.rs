@@ -22,7 +22,7 @@ impl Reader {
     }
 
     /// Reads the next records before `end`, or returns `None` once `end` is reached. Blocks on I/O.
-    pub(crate) fn read_next_chunk(&mut self, end: Position) -> io::Result<Option<Chunk>> {
+    pub(crate) fn read_next_record_batch(&mut self, end: Position) -> io::Result<Option<Chunk>> {
         loop {
             let file = match self.file.take() {
                 Some(file) => file,
@@ -33,7 +33,7 @@ impl Reader {
                     Err(error)
                         if error.kind() == io::ErrorKind::NotFound && self.position.segment < end.segment =>
                     {
-                        self.advance_segment(end)?;
+                        self.advance_to_next_segment(end)?;
                         continue;
                     }
                     Err(error) => return Err(error),
@@ -42,7 +42,12 @@ impl Reader {
 
             let is_last = self.position.segment >= end.segment;
             let end_offset = if is_last { end.offset } else { file.metadata()?.len() };
-            let chunk = segment::read_chunk(&file, self.position.segment, self.position.offset, end_offset)?;
+            let chunk = segment::read_segment_records(
+                &file,
+                self.position.segment,
+                self.position.offset,
+                end_offset,
+            )?;
             if !chunk.records.is_empty() {
                 self.position.offset = chunk.next_offset;
                 self.file = Some(file);
@@ -53,12 +58,12 @@ impl Reader {
                 self.file = Some(file);
                 return Ok(None);
             }
-            self.advance_segment(end)?;
+            self.advance_to_next_segment(end)?;
         }
     }
 
     /// Advances to the next existing segment.
-    fn advance_segment(&mut self, end: Position) -> io::Result<()> {
+    fn advance_to_next_segment(&mut self, end: Position) -> io::Result<()> {
         let next = segment::list_segment_numbers(&self.dir)?
             .into_iter()
             .find(|number| *number > self.position.segment);

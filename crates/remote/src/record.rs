@@ -59,7 +59,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     /// Creates a writer that reserves `len` bytes before the record.
-    pub(crate) fn with_reserved_prefix(len: usize) -> Self {
+    pub(crate) fn with_reserved_header_bytes(len: usize) -> Self {
         Self { out: vec![0; len], ..Self::default() }
     }
 
@@ -143,7 +143,7 @@ impl<'a> ItemReader<'a> {
     }
 
     /// Decodes the next item, or returns `None` at the end of the record.
-    pub(crate) fn next_item(&mut self) -> Result<Option<Item<'a>>, CorruptRecord> {
+    pub(crate) fn decode_next_record_item(&mut self) -> Result<Option<Item<'a>>, CorruptRecord> {
         let Some((kind, rest)) = self.rest.split_first() else { return Ok(None) };
         self.rest = rest;
 
@@ -171,7 +171,7 @@ impl<'a> ItemReader<'a> {
                 let (series, timestamp) = self.read_sample_header()?;
                 let value = self.read_f64()?;
                 let labels =
-                    Labels::from_canonical(self.read_length_prefixed()?).map_err(|_| CorruptRecord)?;
+                    Labels::from_canonical_bytes(self.read_length_prefixed()?).map_err(|_| CorruptRecord)?;
                 Item::Exemplar { series, exemplar: Exemplar { labels, value, timestamp } }
             }
             METADATA => {
@@ -270,13 +270,13 @@ mod tests {
         items.iter().for_each(|item| writer.write_item(item));
         let mut reader = ItemReader::new(&writer.out);
         for item in &items {
-            assert_eq!(reader.next_item().as_ref(), Ok(&Some(item.clone())));
+            assert_eq!(reader.decode_next_record_item().as_ref(), Ok(&Some(item.clone())));
         }
-        assert_eq!(reader.next_item(), Ok(None));
+        assert_eq!(reader.decode_next_record_item(), Ok(None));
 
         for end in 0..writer.out.len() {
             let mut truncated = ItemReader::new(&writer.out[..end]);
-            while let Ok(Some(_)) = truncated.next_item() {}
+            while let Ok(Some(_)) = truncated.decode_next_record_item() {}
         }
     }
 }

@@ -118,7 +118,7 @@ pub(crate) struct Chunk {
 
 /// Reads a chunk of complete records from segment `number`, starting at offset `from`. The chunk
 /// has no records if no complete record follows before `end`.
-pub(crate) fn read_chunk(file: &File, number: u64, from: u64, end: u64) -> io::Result<Chunk> {
+pub(crate) fn read_segment_records(file: &File, number: u64, from: u64, end: u64) -> io::Result<Chunk> {
     let mut chunk = Chunk { next_offset: from, ..Chunk::default() };
     let remaining = end.saturating_sub(from);
     let mut length = remaining.min(CHUNK_BYTES);
@@ -127,9 +127,11 @@ pub(crate) fn read_chunk(file: &File, number: u64, from: u64, end: u64) -> io::R
         chunk.bytes.resize(length as usize, 0);
         file.read_exact_at(&mut chunk.bytes, from)?;
         let mut offset = 0;
-        while let Some(record) =
-            parse_record(&chunk.bytes, offset, Position { segment: number, offset: from + offset as u64 })
-        {
+        while let Some(record) = parse_segment_record(
+            &chunk.bytes,
+            offset,
+            Position { segment: number, offset: from + offset as u64 },
+        ) {
             offset = record.payload.end;
             chunk.records.push(record);
         }
@@ -155,7 +157,7 @@ pub(crate) fn read_chunk(file: &File, number: u64, from: u64, end: u64) -> io::R
 
 /// Parses the record at `start` of `bytes`. Returns `None` if it is incomplete or its checksum does
 /// not match.
-fn parse_record(bytes: &[u8], start: usize, position: Position) -> Option<Record> {
+fn parse_segment_record(bytes: &[u8], start: usize, position: Position) -> Option<Record> {
     let rest = &bytes[start..];
     let u32_at = |from: usize| Some(u32::from_le_bytes(*rest.get(from..)?.first_chunk()?));
     let end = RECORD_HEADER_BYTES + u32_at(0)? as usize;
@@ -169,7 +171,7 @@ fn parse_record(bytes: &[u8], start: usize, position: Position) -> Option<Record
 mod tests {
     use super::*;
 
-    fn write_record(file: &File, offset: u64, payload: &[u8], samples_before: u64) -> u64 {
+    fn write_segment_record(file: &File, offset: u64, payload: &[u8], samples_before: u64) -> u64 {
         let mut record = vec![0; RECORD_HEADER_BYTES];
         record.extend_from_slice(payload);
         write_record_header(&mut record, samples_before, 1);
@@ -186,12 +188,12 @@ mod tests {
         assert_eq!(read_creation_time(&file).unwrap(), 77);
 
         let long = vec![9; 2 * CHUNK_BYTES as usize];
-        let first = write_record(&file, HEADER_BYTES, b"one", 0);
-        let second = write_record(&file, first, &long, 1);
-        let third = write_record(&file, second, b"three", 2);
+        let first = write_segment_record(&file, HEADER_BYTES, b"one", 0);
+        let second = write_segment_record(&file, first, &long, 1);
+        let third = write_segment_record(&file, second, b"three", 2);
 
         let payloads = |from, end| {
-            let chunk = read_chunk(&file, 3, from, end).unwrap();
+            let chunk = read_segment_records(&file, 3, from, end).unwrap();
             let payload_of = |record: &Record| chunk.bytes[record.payload.clone()].to_vec();
             (chunk.records.iter().map(payload_of).collect::<Vec<_>>(), chunk.next_offset)
         };

@@ -35,7 +35,7 @@ pub(crate) const DROP_REASONS: [&str; 3] = [DROPPED_BY_RELABELING, TOO_OLD, QUEU
 /// be wrong.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(10 * 60);
 
-/// An encoded request that is ready to be sent.
+/// An encoded remote write request that is ready to be sent.
 #[derive(Debug)]
 pub(crate) struct OutgoingRequest {
     /// The remote write protobuf message, before compression.
@@ -44,8 +44,8 @@ pub(crate) struct OutgoingRequest {
     pub(crate) counts: CountsByKind,
     /// The newest timestamp in the request, in milliseconds.
     pub(crate) max_timestamp: i64,
-    /// Keeps the endpoint's cursor from advancing past this request until it is finished; `None`
-    /// for metadata requests.
+    /// Keeps the endpoint's position in the remote write queue from advancing past this request
+    /// until it is finished; `None` for metadata requests.
     pub(crate) pending_request: Option<PendingRequest>,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Sender {
     pub(crate) outstanding: Arc<UnconfirmedRecords>,
     pub(crate) metrics: EndpointMetrics,
     pub(crate) clock: Arc<dyn Clock>,
-    /// Send statistics since the last resharding check.
+    /// Remote write send statistics since the last resharding check.
     pub(crate) send_stats: parking_lot::Mutex<SendStats>,
     pub(crate) stop: CancellationToken,
 }
@@ -86,7 +86,9 @@ impl Sender {
             let is_done = self.send_with_retries(&request).await;
             self.metrics.adjust_pending_gauges(request.counts, -1);
             match (is_done, request.pending_request) {
-                (true, Some(pending_request)) => self.outstanding.progress.finish_request(pending_request),
+                (true, Some(pending_request)) => {
+                    self.outstanding.progress.remove_pending_request(pending_request)
+                }
                 (true, None) => {}
                 (false, _) => return,
             }
@@ -96,7 +98,8 @@ impl Sender {
     /// Checks whether the endpoint accepts requests, by sending an empty one.
     pub(crate) async fn probe_endpoint(&self) -> bool {
         let version = self.destination.settings.version;
-        let body = snappy::compress(&RequestBuilder::new(version).take_request()).unwrap_or_default().into();
+        let body =
+            snappy::compress(&RequestBuilder::new(version).take_encoded_request()).unwrap_or_default().into();
         tokio::select! {
             biased;
             () = self.stop.cancelled() => false,
@@ -121,7 +124,7 @@ impl Sender {
 
         let mut backoff = settings.backoff.0;
         for attempt in 0.. {
-            if attempt > 0 && self.drop_if_too_old(request) {
+            if attempt > 0 && self.drop_request_if_samples_too_old(request) {
                 return true;
             }
 
@@ -185,7 +188,7 @@ impl Sender {
 
     /// Whether every sample in `request` has exceeded the age limit during retries. If so, counts
     /// the samples as dropped.
-    fn drop_if_too_old(&self, request: &OutgoingRequest) -> bool {
+    fn drop_request_if_samples_too_old(&self, request: &OutgoingRequest) -> bool {
         let limit = self.destination.settings.max_age;
         let is_too_old =
             limit > 0 && request.max_timestamp > 0 && request.max_timestamp < self.clock.now_ms() - limit;
@@ -238,7 +241,7 @@ impl Sender {
             (true, false) if response.written.is_none() => Some(format!(
                 "the endpoint returned {} without reporting written samples: it may not support {}",
                 response.status,
-                Version::V2.message_name()
+                Version::V2.protobuf_message_name()
             )),
             (true, false) => {
                 Some(format!("the endpoint returned {} and wrote only part of the request", response.status))
@@ -306,7 +309,7 @@ mod tests {
             let mut builder = RequestBuilder::new(version);
             let series = formats::remote_write::encode::PreparedSeries::new(labels.clone(), version);
             builder.add_sample(&series, Sample { timestamp: 7, value: 1.5 }, 0, None);
-            let text = format_request(&builder.take_request(), version);
+            let text = format_request(&builder.take_encoded_request(), version);
             assert!(text.contains("\"up\"") && text.contains(" 1.5@7; "), "{text}");
         }
         assert!(!format_request(b"\xff", Version::V1).is_empty());

@@ -141,7 +141,7 @@ impl SeriesTable {
 
     /// Marks series `number` as defined in `segment`. Returns its labels if the segment did not
     /// define it yet.
-    pub(crate) fn mark_series_defined(&mut self, number: u32, segment: u64) -> Option<Labels> {
+    pub(crate) fn mark_series_defined_in_segment(&mut self, number: u32, segment: u64) -> Option<Labels> {
         let definition = self.series.get_mut(number as usize)?.as_mut()?;
         let previous_segment = std::mem::replace(&mut definition.defined_in_segment, segment);
         (previous_segment != segment).then(|| definition.labels.clone())
@@ -192,7 +192,8 @@ impl SeriesTable {
         for labels in last.series.iter().filter(|labels| !present.contains(labels.as_bytes())) {
             vanished.push(labels, [], []);
         }
-        // These labels were valid before the restart, so assigning numbers does not fail.
+        // These labels were valid before the restart, so assigning series numbers to them does not
+        // fail.
         vanished
             .series
             .iter()
@@ -208,13 +209,13 @@ impl SeriesTable {
     }
 
     /// Whether `segment` may hold the last scrape of some target.
-    pub(crate) fn may_hold_last_scrape(&self, segment: u64) -> bool {
+    pub(crate) fn segment_may_hold_a_last_scrape(&self, segment: u64) -> bool {
         !self.recovered_targets.is_empty() || self.targets.values().any(|target| target.segment == segment)
     }
 
     /// Returns the targets that were scraped before this process started at `start`, and whose next
     /// scrape is overdue at `now` (both in milliseconds).
-    pub(crate) fn missing_targets(&self, start: i64, now: i64) -> Vec<u64> {
+    pub(crate) fn targets_overdue_since_restart(&self, start: i64, now: i64) -> Vec<u64> {
         let is_overdue = |last: &LastScrape| now - start > 2 * last.interval + last.interval / 10;
         self.recovered_targets
             .iter()
@@ -224,7 +225,7 @@ impl SeriesTable {
     }
 
     /// Whether some targets from before the restart have not been scraped yet.
-    pub(crate) fn has_recovered_targets(&self) -> bool {
+    pub(crate) fn has_targets_unscraped_since_restart(&self) -> bool {
         !self.recovered_targets.is_empty()
     }
 
@@ -298,12 +299,12 @@ mod tests {
         let numbers = assign_series_numbers(&mut table, &["a", "b", "a"]);
         assert_eq!(numbers[0], numbers[2]);
         assert!(
-            table.mark_series_defined(numbers[0], 1).is_some()
-                && table.mark_series_defined(numbers[0], 1).is_none()
+            table.mark_series_defined_in_segment(numbers[0], 1).is_some()
+                && table.mark_series_defined_in_segment(numbers[0], 1).is_none()
         );
         assert!(
-            table.mark_series_defined(numbers[1], 1).is_some()
-                && table.mark_series_defined(numbers[1], 2).is_some()
+            table.mark_series_defined_in_segment(numbers[1], 1).is_some()
+                && table.mark_series_defined_in_segment(numbers[1], 2).is_some()
         );
         table.record_scrape(ScrapeMark { target: 1, timestamp: 0 }, vec![numbers[0]], None);
         table.remove_unused_series_and_targets(2, 0);

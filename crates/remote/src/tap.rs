@@ -47,13 +47,17 @@ impl SampleSink for Tap {
             (Some(store), Some(intake)) => Box::pin(async move {
                 let cloned = batch.clone();
                 let report = store.write(batch).await?;
-                // A fenced write means that another node owns the target and sends its samples.
+                // If the write was rejected as fenced, another node now owns the scrape target and
+                // forwards its samples.
                 if report.rejected.contains_key(&RejectReason::Fenced) {
                     return Ok(report);
                 }
-                let stored =
-                    if cloned.is_delta { build_running_totals_batch(&cloned, &report) } else { cloned };
-                enqueue_or_log_failure(&self.remote, &intake, stored).await;
+                let stored = if cloned.is_delta {
+                    build_cumulative_batch_from_deltas(&cloned, &report)
+                } else {
+                    cloned
+                };
+                enqueue_for_remote_write_or_log(&self.remote, &intake, stored).await;
                 Ok(report)
             }),
         }
@@ -70,7 +74,7 @@ impl SampleSink for Forwarder {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         Box::pin(async move {
             if let Some(intake) = self.0.intake.load_full() {
-                enqueue_or_log_failure(&self.0, &intake, batch).await;
+                enqueue_for_remote_write_or_log(&self.0, &intake, batch).await;
             }
             Ok(WriteReport::default())
         })
@@ -79,7 +83,7 @@ impl SampleSink for Forwarder {
 
 /// Builds a batch of the running totals that storage computed from `deltas`, with the exemplars.
 /// The deltas are not forwarded, because endpoints would mistake them for counter values.
-fn build_running_totals_batch(deltas: &WriteBatch, report: &WriteReport) -> WriteBatch {
+fn build_cumulative_batch_from_deltas(deltas: &WriteBatch, report: &WriteReport) -> WriteBatch {
     let mut batch = WriteBatch {
         buffer: deltas.buffer.clone(),
         decode_labels: deltas.decode_labels,
@@ -109,7 +113,7 @@ fn build_running_totals_batch(deltas: &WriteBatch, report: &WriteReport) -> Writ
     batch
 }
 
-async fn enqueue_or_log_failure(remote: &RemoteWriter, intake: &Intake, batch: WriteBatch) {
+async fn enqueue_for_remote_write_or_log(remote: &RemoteWriter, intake: &Intake, batch: WriteBatch) {
     if let Err(error) = intake.enqueue(batch).await {
         remote.metrics.lost_writes.inc();
         tracing::error!(%error, "failed to queue stored samples for remote write");

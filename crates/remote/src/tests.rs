@@ -88,7 +88,7 @@ impl MockEndpoint {
     }
 }
 
-fn endpoint_settings(name: &str) -> Settings {
+fn remote_write_endpoint_settings(name: &str) -> Settings {
     Settings {
         name: name.into(),
         url: "http://receiver/".into(),
@@ -116,11 +116,11 @@ impl TestNode {
     fn new(max_bytes: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Arc::new(ManualClock::new(NOW));
-        let (remote, tap, registry) = Self::open_writer(&dir, &clock, max_bytes, None);
+        let (remote, tap, registry) = Self::open_remote_writer(&dir, &clock, max_bytes, None);
         Self { dir, clock, max_bytes, peers: None, remote, tap, registry }
     }
 
-    fn open_writer(
+    fn open_remote_writer(
         dir: &tempfile::TempDir,
         clock: &Arc<ManualClock>,
         max_bytes: u64,
@@ -139,9 +139,9 @@ impl TestNode {
     }
 
     /// Simulates a restart after a crash or stop: a new writer on the same directory.
-    fn restart_writer(&mut self) {
+    fn restart_remote_writer(&mut self) {
         (self.remote, self.tap, self.registry) =
-            Self::open_writer(&self.dir, &self.clock, self.max_bytes, self.peers.clone());
+            Self::open_remote_writer(&self.dir, &self.clock, self.max_bytes, self.peers.clone());
     }
 
     async fn configure_endpoints(&self, endpoints: &[(&Arc<MockEndpoint>, Settings)]) {
@@ -164,7 +164,7 @@ impl TestNode {
     }
 
     #[track_caller]
-    fn assert_metric(&self, line: &str) {
+    fn assert_metrics_contain_line(&self, line: &str) {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).unwrap();
         assert!(text.contains(line), "no {line} in\n{text}");
@@ -188,9 +188,10 @@ async fn each_endpoint_receives_all_samples_in_order_with_its_own_relabeling() {
         version: Version::V2,
         external_labels: Labels::from_pairs([("region", "north")]).unwrap(),
         relabel: vec![Rule::new(rule, NameScheme::Utf8).unwrap()],
-        ..endpoint_settings("two")
+        ..remote_write_endpoint_settings("two")
     };
-    node.configure_endpoints(&[(&one, endpoint_settings("one")), (&two, relabeling_settings)]).await;
+    node.configure_endpoints(&[(&one, remote_write_endpoint_settings("one")), (&two, relabeling_settings)])
+        .await;
 
     for offset in 0..25 {
         node.write_samples(&["a", "b"], offset).await;
@@ -205,10 +206,10 @@ async fn each_endpoint_receives_all_samples_in_order_with_its_own_relabeling() {
     );
     assert_eq!((two.accepted_timestamps("a"), two.accepted_timestamps("b")), (expected, vec![]));
     assert!(two.accepted.lock().keys().all(|labels| labels.contains(r#""region": "north""#)));
-    node.assert_metric(
+    node.assert_metrics_contain_line(
         r#"prometheus_remote_storage_samples_total{remote_name="one",url="http://receiver/"} 50"#,
     );
-    node.assert_metric(r#"prometheus_remote_storage_samples_dropped_total{remote_name="two",url="http://receiver/",reason="dropped_series"} 25"#);
+    node.assert_metrics_contain_line(r#"prometheus_remote_storage_samples_dropped_total{remote_name="two",url="http://receiver/",reason="dropped_series"} 25"#);
 }
 
 #[tokio::test(start_paused = true)]
@@ -216,7 +217,11 @@ async fn recoverable_errors_are_retried_and_rejections_are_not() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
     endpoint.next_statuses.lock().extend([503, 0, 500, 204, 400, 429]);
-    node.configure_endpoints(&[(&endpoint, Settings { min_shards: 1, ..endpoint_settings("one") })]).await;
+    node.configure_endpoints(&[(
+        &endpoint,
+        Settings { min_shards: 1, ..remote_write_endpoint_settings("one") },
+    )])
+    .await;
 
     for offset in 0..40 {
         node.write_samples(&["a"], offset).await;
@@ -226,15 +231,15 @@ async fn recoverable_errors_are_retried_and_rejections_are_not() {
     assert_eq!(endpoint.accepted_timestamps("a"), (0..10).chain(30..40).collect::<Vec<_>>());
     assert_eq!(*endpoint.attempts.lock(), [0, 1, 2, 3, 0, 0, 0]);
     let labels = r#"{remote_name="one",url="http://receiver/"}"#;
-    node.assert_metric(&format!("prometheus_remote_storage_samples_retried_total{labels} 30"));
-    node.assert_metric(&format!("prometheus_remote_storage_samples_failed_total{labels} 20"));
+    node.assert_metrics_contain_line(&format!("prometheus_remote_storage_samples_retried_total{labels} 30"));
+    node.assert_metrics_contain_line(&format!("prometheus_remote_storage_samples_failed_total{labels} 20"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_restart_resumes_with_the_unacknowledged_samples() {
     let mut node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
-    node.configure_endpoints(&[(&endpoint, endpoint_settings("one"))]).await;
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
     for offset in 0..10 {
         node.write_samples(&["a", "b", "c"], offset).await;
     }
@@ -246,8 +251,8 @@ async fn a_restart_resumes_with_the_unacknowledged_samples() {
     }
     node.remote.shutdown().await;
 
-    node.restart_writer();
-    node.configure_endpoints(&[(&endpoint, endpoint_settings("one"))]).await;
+    node.restart_remote_writer();
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
     node.write_samples(&["a", "b", "c"], 500).await;
     *endpoint.forced_status.lock() = None;
     endpoint.wait_for_samples(3 * 501).await;
@@ -264,7 +269,11 @@ async fn a_full_queue_drops_the_oldest_samples_and_counts_them() {
     let node = TestNode::new(30_000);
     let endpoint = Arc::new(MockEndpoint::default());
     *endpoint.forced_status.lock() = Some(503);
-    node.configure_endpoints(&[(&endpoint, Settings { min_shards: 1, ..endpoint_settings("one") })]).await;
+    node.configure_endpoints(&[(
+        &endpoint,
+        Settings { min_shards: 1, ..remote_write_endpoint_settings("one") },
+    )])
+    .await;
     for offset in 0..3000 {
         node.write_samples(&["a"], offset).await;
     }
@@ -286,7 +295,7 @@ async fn a_full_queue_drops_the_oldest_samples_and_counts_them() {
         "the samples already in memory and the newest ones are kept"
     );
     let lost = 3000 - timestamps.len();
-    node.assert_metric(&format!(
+    node.assert_metrics_contain_line(&format!(
         r#"prometheus_remote_storage_samples_dropped_total{{remote_name="one",url="http://receiver/",reason="queue_limit"}} {lost}"#
     ));
 }
@@ -295,7 +304,7 @@ async fn a_full_queue_drops_the_oldest_samples_and_counts_them() {
 async fn vanished_series_get_staleness_markers() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
-    node.configure_endpoints(&[(&endpoint, endpoint_settings("one"))]).await;
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
 
     for (offset, names) in [&["a", "b"][..], &["a"], &["a"], &[]].into_iter().enumerate() {
         let timestamp = NOW + offset as i64;
@@ -326,7 +335,7 @@ async fn vanished_series_get_staleness_markers() {
 async fn series_that_vanish_during_a_restart_get_staleness_markers() {
     let mut node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
-    node.configure_endpoints(&[(&endpoint, endpoint_settings("one"))]).await;
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
     let scrape = async |node: &TestNode, target: u64, names: &[&str], offset: i64| {
         let timestamp = NOW + offset;
         let mut batch = WriteBatch::new(TenantId::anonymous());
@@ -345,8 +354,8 @@ async fn series_that_vanish_during_a_restart_get_staleness_markers() {
     endpoint.wait_for_samples(6).await;
 
     node.remote.shutdown().await;
-    node.restart_writer();
-    node.configure_endpoints(&[(&endpoint, endpoint_settings("one"))]).await;
+    node.restart_remote_writer();
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
     scrape(&node, 1, &["stays"], 2000).await;
     endpoint.wait_for_samples(8).await;
     assert_eq!(
@@ -382,7 +391,11 @@ async fn retry_after_lengthens_the_backoff_and_never_shortens_it() {
         };
         let endpoint = Arc::new(endpoint);
         let backoff = (Duration::from_secs(8), Duration::from_secs(60));
-        node.configure_endpoints(&[(&endpoint, Settings { backoff, ..endpoint_settings("one") })]).await;
+        node.configure_endpoints(&[(
+            &endpoint,
+            Settings { backoff, ..remote_write_endpoint_settings("one") },
+        )])
+        .await;
         node.write_samples(&["a"], 0).await;
         tokio::time::sleep(Duration::from_secs(40)).await;
         assert_eq!(endpoint.attempts.lock().len(), attempts, "Retry-After: {header}");
@@ -395,7 +408,7 @@ async fn flush_and_shutdown_do_not_wait_for_the_batch_deadline() {
     let endpoint = Arc::new(MockEndpoint { forced_status: Some(503).into(), ..MockEndpoint::default() });
     node.configure_endpoints(&[(
         &endpoint,
-        Settings { batch_send_deadline: Duration::from_secs(3600), ..endpoint_settings("one") },
+        Settings { batch_send_deadline: Duration::from_secs(3600), ..remote_write_endpoint_settings("one") },
     )])
     .await;
 

@@ -17,7 +17,8 @@ use crate::config::PeerSecret;
 use crate::data_dir::{BootstrapAgreement, DataDir, MembershipState};
 use crate::meta::members::Member;
 use crate::node_test::{
-    START_MS, expected_samples, read_shard_samples, run_async_test, test_batch, test_config,
+    START_MS, build_test_write_batch, expected_samples, read_shard_samples, replication_config_for_tests,
+    run_async_test,
 };
 use crate::{Peering, Replication, ReplicationConfig};
 
@@ -44,7 +45,7 @@ impl Site {
             node_name: self.name.clone(),
             join: join.to_vec(),
             bootstrap_expect,
-            ..test_config(self.dir.path())
+            ..replication_config_for_tests(self.dir.path())
         }
     }
 
@@ -128,7 +129,7 @@ fn cluster_id(node: &Replication) -> Option<u64> {
 async fn write_with_retry(node: &Replication, shard: ShardId, series: usize, step: i64) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
-        match node.write(shard, test_batch(0..series, step)).await {
+        match node.write(shard, build_test_write_batch(0..series, step)).await {
             Ok(report) => {
                 assert!(report.rejected.is_empty(), "{report:?}");
                 return;
@@ -337,7 +338,7 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
         // and only applied entries can be flushed and purged.
         wait_until("the log is purged", async || {
             for node in &nodes {
-                node.flush().await.unwrap();
+                node.flush_all_shards().await.unwrap();
                 force_purge_logs(node).await;
             }
             nodes.iter().all(|node| {
@@ -395,12 +396,12 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
 
             // Apply wrong values to the victim replica at the next log index. It then skips the
             // real entry at that index as already applied.
-            let mut wrong = (*test_batch(0..5, steps)).clone();
+            let mut wrong = (*build_test_write_batch(0..5, steps)).clone();
             wrong.samples.iter_mut().for_each(|sample| sample.value += 0.5);
             let planner = Arc::clone(&victim.shard);
             planner.begin_term(1_000_000 + steps as u64);
-            let (index, mark) = victim.shard.applied_mark();
-            let plan = planner.plan_entry(&[Arc::new(wrong)], START_MS + steps * 1000);
+            let (index, mark) = victim.shard.applied_raft_state();
+            let plan = planner.plan_raft_write_entry(&[Arc::new(wrong)], START_MS + steps * 1000);
             victim.shard.apply_entry(model::LogIndex(index.0 + 1), &plan.entry, &mark).unwrap();
             drop((planner, victim));
 
@@ -408,14 +409,14 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
             let other = &nodes[(victim_index + 1) % 3];
             // The result is ignored because a diverged leader cannot report the outcome of this
             // write. The write is repeated below.
-            let _ = other.write(shard, test_batch(0..5, steps)).await;
+            let _ = other.write(shard, build_test_write_batch(0..5, steps)).await;
 
             // A diverged leader takes the written samples for duplicates and proposes nothing, so
             // propose a retention entry to fill the log index at which it applied the wrong values.
             let leader =
                 nodes.iter().find_map(|node| handle(node).filter(|h| h.group.leader_term().is_some()));
             let group = leader.as_ref().unwrap().group.clone();
-            let entry = leader.unwrap().shard.plan_retention_floor(steps, START_MS);
+            let entry = leader.unwrap().shard.build_retention_floor_entry(steps, START_MS);
             group.wake_and_confirm_quorum().await.unwrap();
             group.propose_in_order(entry.into(), group.leader_term().unwrap()).await.unwrap();
 
@@ -455,7 +456,7 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
                 assert_eq!(read_with_retry(node, shard).await, expected_samples(5, steps));
                 let local_reader = handle(node).unwrap().shard.series_reader();
                 assert_eq!(
-                    crate::node_test::read_source_samples(local_reader.as_ref()),
+                    crate::node_test::read_and_verify_snapshot_samples(local_reader.as_ref()),
                     expected_samples(5, steps)
                 );
                 assert_eq!(node.unready_reason(), None);
@@ -492,7 +493,7 @@ fn one_node_grows_to_three_with_its_history() {
                 write_with_retry(&first_node, *shard, 20, step).await;
             }
         }
-        first_node.flush().await.unwrap();
+        first_node.flush_all_shards().await.unwrap();
         force_purge_logs(&first_node).await;
 
         let join = vec![first.address.clone()];
@@ -505,7 +506,8 @@ fn one_node_grows_to_three_with_its_history() {
         }
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
 
-        let invalid_change = nodes[2].change_settings(vec![("replication-factor".into(), "2".into())]).await;
+        let invalid_change =
+            nodes[2].change_cluster_settings(vec![("replication-factor".into(), "2".into())]).await;
         assert_eq!(invalid_change.unwrap_err().code, model::Code::Invalid);
 
         let mut step = 40;
@@ -605,15 +607,15 @@ fn node_with_a_join_list_never_bootstraps_alone() {
             "{:?}",
             node.startup_progress()
         );
-        let result = node.write(ShardId(1), test_batch(0..1, 0)).await;
+        let result = node.write(ShardId(1), build_test_write_batch(0..1, 0)).await;
         assert!(result.is_err());
         node.shutdown().await.unwrap();
     });
 }
 
-/// Creates three sites, their listeners, and a bootstrap agreement among them with `a` as the
-/// initiator.
-async fn sites_with_bootstrap_agreement() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
+/// Creates the directories, addresses and listeners of three test nodes, and their agreement to
+/// bootstrap a cluster, with `a` as the initiator.
+async fn create_test_nodes_with_bootstrap_agreement() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
     let mut sites = Vec::new();
     let mut listeners = Vec::new();
     let mut founders = BTreeMap::new();
@@ -636,7 +638,7 @@ async fn sites_with_bootstrap_agreement() -> (Vec<Site>, Vec<TcpListener>, Boots
 #[test]
 fn agreed_bootstrap_completes_after_all_nodes_restart() {
     run_async_test(async {
-        let (sites, listeners, agreement) = sites_with_bootstrap_agreement().await;
+        let (sites, listeners, agreement) = create_test_nodes_with_bootstrap_agreement().await;
         for site in &sites {
             let data_dir = DataDir::open(site.dir.path(), None).unwrap();
             data_dir.set_membership_state(MembershipState::Bootstrapping(agreement.clone())).unwrap();
@@ -660,7 +662,7 @@ fn agreed_bootstrap_completes_after_all_nodes_restart() {
 #[test]
 fn bootstrap_agreement_lost_by_its_initiator_is_abandoned() {
     run_async_test(async {
-        let (sites, listeners, agreement) = sites_with_bootstrap_agreement().await;
+        let (sites, listeners, agreement) = create_test_nodes_with_bootstrap_agreement().await;
         // The initiator lost the agreement before all nodes had accepted it, so it never bootstraps
         // that cluster.
         for site in &sites[1..] {
@@ -692,7 +694,7 @@ fn retention_changes_once_a_quorum_requests_it_and_drift_is_reported() {
     run_async_test(async {
         let (_sites, _, mut nodes) = start_three_nodes(3).await;
         let request_retention = |node: &Replication| {
-            node.request_settings(
+            node.publish_requested_cluster_settings(
                 BTreeMap::from([("retention".to_owned(), "30d".to_owned())]),
                 crate::SelectorTable::default(),
             );
@@ -710,7 +712,7 @@ fn retention_changes_once_a_quorum_requests_it_and_drift_is_reported() {
         nodes.pop().unwrap().shutdown().await.unwrap();
         request_retention(&nodes[1]);
         wait_until("the retention has changed", async || {
-            nodes.iter().all(|node| node.describe_retention() == "30d")
+            nodes.iter().all(|node| node.format_effective_retention() == "30d")
         })
         .await;
 
@@ -902,7 +904,7 @@ fn timed_write_without_quorum_fails_within_two_seconds() {
 
         nodes.pop().unwrap().simulate_kill().await;
         let started = tokio::time::Instant::now();
-        let error = nodes[0].write(shard, test_batch(0..1, 1)).await.unwrap_err();
+        let error = nodes[0].write(shard, build_test_write_batch(0..1, 1)).await.unwrap_err();
         let elapsed = started.elapsed();
 
         // The write must fail within two seconds plus slack for a busy machine, which is still less

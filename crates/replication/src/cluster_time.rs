@@ -77,7 +77,7 @@ impl Clock for AgreedClock {
 /// Returns the time in ms on which the clocks of a quorum of the `members` nodes agree, preferring
 /// the local time `local_ms` if it agrees too. Returns `None` if no quorum agrees or too few clocks
 /// are known.
-fn quorum_time(local_ms: i64, peer_times: &[i64], members: usize) -> Option<i64> {
+fn time_agreed_by_quorum(local_ms: i64, peer_times: &[i64], members: usize) -> Option<i64> {
     let mut times: Vec<i64> = peer_times.iter().copied().chain([local_ms]).collect();
     times.sort_unstable();
     let quorum = members / 2 + 1;
@@ -120,7 +120,7 @@ pub(crate) fn start_clock_sync(context: &Arc<Context>, time: &Arc<AgreedClock>) 
                 let peer_times = fetch_peer_times(&context, &cluster).await;
                 let local_ms = context.clock.now_ms();
                 if let Some(now) =
-                    quorum_time(local_ms, &peer_times, cluster.storage_members().count() + usize::from(!context.config.is_storage_node))
+                    time_agreed_by_quorum(local_ms, &peer_times, cluster.storage_members().count() + usize::from(!context.config.is_storage_node))
                 {
                     time.set_cluster_time(now);
                     let is_off = local_ms.abs_diff(now) > MAX_DEVIATION_MS.unsigned_abs();
@@ -177,7 +177,7 @@ mod tests {
             (HOUR, vec![HOUR, 1, 2, 3], 5, Some(2)),
         ] {
             assert_eq!(
-                quorum_time(local_ms, &peer_times, members),
+                time_agreed_by_quorum(local_ms, &peer_times, members),
                 expected,
                 "{local_ms} {peer_times:?} of {members}"
             );

@@ -8,8 +8,8 @@ use std::time::Duration;
 use storage::log::LogConfig;
 use storage::{SelectorTable, StoreConfig};
 
-/// The newest version of the on-disk data format. It adds day files, retired sources and retention
-/// rules to version 2.
+/// The newest version of the on-disk data format. It adds day files, the retirement of sources (the
+/// series of one target) and retention rules to version 2.
 pub const DATA_FORMAT: u32 = 3;
 
 /// The source of the shared secret with which nodes prove that they belong to the cluster.
@@ -133,7 +133,7 @@ pub struct ReplicationConfig {
     pub linger: Duration,
     /// How long a group must be idle before it hibernates and stops its heartbeats. Default 5 s.
     pub hibernate_after: Duration,
-    /// How often a shard's leader compares its state with that of the other replicas (I7). Default
+    /// How often a shard's leader checks that its state matches that of the other replicas. Default
     /// 10 min.
     pub compare_every: Duration,
     /// `--storage.scrub-interval`: how often all stored data is read and compared with the other
@@ -153,11 +153,11 @@ pub struct ReplicationConfig {
     /// `--storage.format`: the newest data format that this node accepts. Default [`DATA_FORMAT`].
     pub format: u32,
     /// The per-selector retention rules (`isobar.retention`), with times in ms. Reloadable with
-    /// `Replication::request_settings`.
+    /// `Replication::publish_requested_cluster_settings`.
     pub retention_rules: SelectorTable,
     /// The values that this node's flags and file request for cluster settings, by key; a missing
     /// key requests nothing. They seed a newly bootstrapped cluster. Reloadable with
-    /// `Replication::request_settings`.
+    /// `Replication::publish_requested_cluster_settings`.
     pub settings: BTreeMap<String, String>,
     /// How long a series may be without samples before it is evicted from the head, in ms. Default
     /// 3 h.

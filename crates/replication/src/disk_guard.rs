@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::ReplicationConfig;
-use crate::data_dir::{ensure_reserve, release_reserve};
+use crate::data_dir::{delete_reserve_file_if_disk_full, ensure_disk_reserve_file};
 use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
 
@@ -68,10 +68,10 @@ impl DiskGuard {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Deletes the reserve file, which holds space for a start on a full disk, because work that
+    /// Deletes the file that reserves disk space for starting on a full disk, because work that
     /// frees disk space needs that space.
-    pub(crate) fn release_reserve(&self) {
-        if let Err(error) = release_reserve(&self.dir) {
+    pub(crate) fn release_reserved_disk_space(&self) {
+        if let Err(error) = delete_reserve_file_if_disk_full(&self.dir) {
             tracing::warn!(%error, "failed to release the reserved disk space");
         }
     }
@@ -110,7 +110,7 @@ impl DiskGuard {
 
     /// Fails if writing `bytes` more would leave too little free space, or if the disk is already
     /// full.
-    pub(crate) fn check_space_for(&self, bytes: u64) -> Result<(), Failure> {
+    pub(crate) fn check_disk_space_for(&self, bytes: u64) -> Result<(), Failure> {
         self.check_writable()?;
         let free = self.free_bytes.load(Ordering::Relaxed);
         let min = self.min_free_bytes.load(Ordering::Relaxed);
@@ -144,7 +144,8 @@ impl DiskGuard {
         let free = stat.f_bavail * stat.f_frsize;
         let total = stat.f_blocks * stat.f_frsize;
         let min = self.configured_min_free.unwrap_or_else(|| (total / 20).min(5 << 30));
-        // Hysteresis: free space fluctuates with flushes, which must not make leaderships flap.
+        // Hysteresis: free space fluctuates with flushes, which must not move Raft leaderships back
+        // and forth.
         let threshold = if self.is_full() { min.saturating_add(min / 10) } else { min };
         let is_full = free < threshold || self.is_wal_out_of_space(wal_room, free);
 
@@ -154,7 +155,7 @@ impl DiskGuard {
         self.metrics.disk_free.set(i64::try_from(free).unwrap_or(i64::MAX));
         self.metrics.disk_full.set(i64::from(is_full));
 
-        if !is_full && let Err(error) = ensure_reserve(&self.dir, free, total <= SMALL_DISK_BYTES) {
+        if !is_full && let Err(error) = ensure_disk_reserve_file(&self.dir, free, total <= SMALL_DISK_BYTES) {
             tracing::debug!(%error, "failed to reserve space for starting on a full disk");
         }
 
@@ -179,8 +180,8 @@ impl DiskGuard {
 mod tests {
     use super::*;
 
-    fn new_guard(dir: &std::path::Path, min_free: u64, segment_bytes: u64) -> Arc<DiskGuard> {
-        let mut config = crate::node_test::test_config(dir);
+    fn new_test_disk_guard(dir: &std::path::Path, min_free: u64, segment_bytes: u64) -> Arc<DiskGuard> {
+        let mut config = crate::node_test::replication_config_for_tests(dir);
         config.min_free_bytes = Some(min_free);
         config.log.segment_bytes = segment_bytes;
         let mut registry = prometheus_client::registry::Registry::default();
@@ -190,7 +191,7 @@ mod tests {
     #[test]
     fn full_disk_rejects_writes_and_exhausted_wal_rejects_replicated_entries() {
         let dir = tempfile::tempdir().unwrap();
-        let spacious = new_guard(dir.path(), 0, 1 << 20);
+        let spacious = new_test_disk_guard(dir.path(), 0, 1 << 20);
         assert!(
             !spacious.is_full()
                 && spacious.check_writable().is_ok()
@@ -199,7 +200,7 @@ mod tests {
 
         // The disk counts as full, but the next WAL segment fits, so replicated entries are still
         // accepted.
-        let full = new_guard(dir.path(), u64::MAX, 1 << 20);
+        let full = new_test_disk_guard(dir.path(), u64::MAX, 1 << 20);
         assert!(full.is_full() && !full.rejects_replicated_entries(|| 0));
         assert_eq!(
             full.check_writable().unwrap_err().retry_after,
@@ -209,7 +210,7 @@ mod tests {
 
         // The next WAL segment does not fit on the disk, so entries are rejected once the WAL's
         // reserved space runs low.
-        let starved = new_guard(dir.path(), u64::MAX, u64::MAX);
+        let starved = new_test_disk_guard(dir.path(), u64::MAX, u64::MAX);
         assert!(
             starved.rejects_replicated_entries(|| 1 << 20)
                 && !starved.rejects_replicated_entries(|| u64::MAX)

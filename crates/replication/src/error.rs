@@ -92,7 +92,7 @@ impl ReplicationError {
         )
     }
 
-    pub(crate) fn group_error(group: impl Into<String>, reason: impl std::fmt::Display) -> Self {
+    pub(crate) fn raft_group_error(group: impl Into<String>, reason: impl std::fmt::Display) -> Self {
         Self::Group { group: group.into(), reason: reason.to_string() }
     }
 }

@@ -20,7 +20,7 @@ fn assert_round_trip<T>(data: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode
 
 /// Decodes `data` as every kind of message and record, and checks the round trip of each that
 /// decodes. Panics on a defect.
-pub fn check_messages(data: &[u8]) {
+pub fn assert_decodable_messages_round_trip(data: &[u8]) {
     let copy = |data: &[u8]| Bytes::copy_from_slice(data);
     assert_round_trip(data, |data| Message::decode(copy(data)).ok(), |message| message.encode().to_vec());
     assert_round_trip(data, |data| RaftResponse::decode(copy(data)).ok(), |response| response.encode());
@@ -33,7 +33,7 @@ pub fn check_messages(data: &[u8]) {
 
     let mut status = storage::StatusSum::default();
     if status.add_shard_status(data).and_then(|()| status.add_shard_status(data)).is_ok() {
-        assert!(status.into_status(3).series_by_pair.len() <= 3);
+        assert!(status.into_tsdb_status(3).series_by_pair.len() <= 3);
     }
 }
 

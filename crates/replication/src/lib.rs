@@ -124,7 +124,7 @@ pub use config::{PeerSecret, PeerTls, Peering, ReplicationConfig};
 pub use context::ConfigMismatches;
 pub use data_dir::DataDir;
 pub use error::ReplicationError;
-pub use maintenance::retention_rules::minimum_retention;
+pub use maintenance::retention_rules::new_minimum_retention_rule;
 pub use meta::settings::RestoreMode;
 pub use node::{
     BackupTrigger, Operator, Progress, RecoveryOptions, Replication, RestoreDir, RestorePart, SalvageLine,

@@ -16,7 +16,7 @@ use storage::log::LogConfig;
 use crate::config::PeerSecret;
 use crate::{Peering, Replication, ReplicationConfig};
 
-pub(crate) fn test_config(dir: &std::path::Path) -> ReplicationConfig {
+pub(crate) fn replication_config_for_tests(dir: &std::path::Path) -> ReplicationConfig {
     ReplicationConfig {
         data_dir: dir.to_path_buf(),
         shards: 2,
@@ -30,7 +30,7 @@ pub(crate) fn test_config(dir: &std::path::Path) -> ReplicationConfig {
 }
 
 /// Returns a peering configuration with a newly bound loopback port.
-pub(crate) async fn test_peering() -> Peering {
+pub(crate) async fn loopback_peering_config() -> Peering {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let advertise = listener.local_addr().unwrap().to_string();
     Peering {
@@ -43,10 +43,12 @@ pub(crate) async fn test_peering() -> Peering {
     }
 }
 
-async fn open_node(config: &ReplicationConfig) -> Arc<Replication> {
+async fn start_test_node(config: &ReplicationConfig) -> Arc<Replication> {
     let clock = Arc::new(SystemClock::new());
     let mut registry = Registry::default();
-    let node = Replication::open(config.clone(), test_peering().await, clock, &mut registry).await.unwrap();
+    let node = Replication::open(config.clone(), loopback_peering_config().await, clock, &mut registry)
+        .await
+        .unwrap();
     assert!(node.wait_caught_up(Duration::from_secs(20)).await, "{:?}", node.startup_progress());
     node
 }
@@ -71,7 +73,7 @@ fn series_labels(series: usize) -> Labels {
 
 pub(crate) const START_MS: i64 = 1_700_000_000_000;
 
-pub(crate) fn test_batch(series: std::ops::Range<usize>, step: i64) -> Arc<ShardBatch> {
+pub(crate) fn build_test_write_batch(series: std::ops::Range<usize>, step: i64) -> Arc<ShardBatch> {
     let mut batch = ShardBatch {
         tenant: Some(TenantId::anonymous()),
         epoch: model::Epoch(1),
@@ -103,7 +105,7 @@ pub(crate) async fn write_batch_per_step(
     steps: std::ops::Range<i64>,
 ) {
     for step in steps {
-        let report = node.write(shard, test_batch(0..series, step)).await.unwrap();
+        let report = node.write(shard, build_test_write_batch(0..series, step)).await.unwrap();
         assert!(report.rejected.is_empty(), "{report:?}");
     }
 }
@@ -116,7 +118,7 @@ pub(crate) async fn write_batch_per_step(
 pub(crate) async fn read_shard_samples(node: &Replication, shard: ShardId) -> Vec<(usize, i64)> {
     let source = node.snapshot(shard, ReadLevel::Linearizable).await.unwrap();
     // The source may be a remote replica, whose reads block on responses.
-    tokio::task::block_in_place(|| read_source_samples(source.as_ref()))
+    tokio::task::block_in_place(|| read_and_verify_snapshot_samples(source.as_ref()))
 }
 
 /// Returns a request that selects every series that these tests write.
@@ -130,7 +132,7 @@ pub(crate) fn select_all_request() -> SelectRequest {
 }
 
 /// Reads all (series, step) pairs of a shard snapshot in sorted order, and checks their values.
-pub(crate) fn read_source_samples(source: &dyn model::seam::SeriesSource) -> Vec<(usize, i64)> {
+pub(crate) fn read_and_verify_snapshot_samples(source: &dyn model::seam::SeriesSource) -> Vec<(usize, i64)> {
     let mut found = Vec::new();
     let mut iter = source.select(&select_all_request()).unwrap();
     let mut data = SeriesData::default();
@@ -154,8 +156,8 @@ pub(crate) fn expected_samples(series: usize, steps: i64) -> Vec<(usize, i64)> {
 fn acknowledged_writes_survive_a_kill_and_a_graceful_shutdown() {
     run_async_test(async {
         let temp = tempfile::tempdir().unwrap();
-        let config = test_config(temp.path());
-        let node = open_node(&config).await;
+        let config = replication_config_for_tests(temp.path());
+        let node = start_test_node(&config).await;
         let shards = node.shard_map().load().all_shards();
         assert_eq!(shards.len(), 2);
         write_batch_per_step(&node, shards[0], 20, 0..50).await;
@@ -165,26 +167,26 @@ fn acknowledged_writes_survive_a_kill_and_a_graceful_shutdown() {
         node.simulate_kill().await;
         drop(node);
 
-        let node = open_node(&config).await;
+        let node = start_test_node(&config).await;
         assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 50));
         assert_eq!(read_shard_samples(&node, shards[1]).await, expected_samples(3, 5));
         assert_eq!(before.len(), node.state_hashes().len());
         write_batch_per_step(&node, shards[0], 20, 50..80).await;
         node.shutdown().await.unwrap();
-        let rejected = node.write(shards[0], test_batch(0..1, 99)).await;
+        let rejected = node.write(shards[0], build_test_write_batch(0..1, 99)).await;
         assert!(matches!(rejected, Err(ShardWriteError::Failed(f)) if f.message.contains("stopping")));
         drop(node);
 
-        let node = open_node(&config).await;
+        let node = start_test_node(&config).await;
         assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
-        // Writing the same samples again succeeds and changes nothing (invariant I2).
+        // Writing the same samples again succeeds and changes nothing: each sample is stored once.
         write_batch_per_step(&node, shards[0], 20, 70..80).await;
         assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
-        node.flush().await.unwrap();
+        node.flush_all_shards().await.unwrap();
         node.simulate_kill().await;
         drop(node);
 
-        let node = open_node(&config).await;
+        let node = start_test_node(&config).await;
         assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
         assert_eq!(read_shard_samples(&node, shards[1]).await, expected_samples(3, 5));
         node.shutdown().await.unwrap();
@@ -195,12 +197,12 @@ fn acknowledged_writes_survive_a_kill_and_a_graceful_shutdown() {
 fn concurrent_writes_each_get_a_response_and_share_log_entries() {
     run_async_test(async {
         let temp = tempfile::tempdir().unwrap();
-        let node = open_node(&test_config(temp.path())).await;
+        let node = start_test_node(&replication_config_for_tests(temp.path())).await;
         let shard = node.shard_map().load().all_shards()[0];
 
         let writers = (0..200_usize).map(|n| {
             let node = Arc::clone(&node);
-            async move { node.write(shard, test_batch(n..n + 1, 0)).await }
+            async move { node.write(shard, build_test_write_batch(n..n + 1, 0)).await }
         });
         let reports: Vec<Result<ShardReport, ShardWriteError>> = futures::future::join_all(writers).await;
 
@@ -217,11 +219,13 @@ fn wal_stays_bounded_despite_an_idle_shard_and_data_survives_a_kill() {
     run_async_test(async {
         let temp = tempfile::tempdir().unwrap();
         let log = LogConfig { segment_bytes: 256 << 10, ..LogConfig::default() };
-        let config = ReplicationConfig { log_bytes: 1 << 20, log, ..test_config(temp.path()) };
-        let node = open_node(&config).await;
+        let config =
+            ReplicationConfig { log_bytes: 1 << 20, log, ..replication_config_for_tests(temp.path()) };
+        let node = start_test_node(&config).await;
         let shards = node.shard_map().load().all_shards();
 
-        // An idle shard pins the first segment, while a busy shard fills many.
+        // An idle shard keeps the first WAL segment from being removed, while a busy shard fills
+        // many segments.
         write_batch_per_step(&node, shards[1], 1, 0..1).await;
         let segments = || std::fs::read_dir(temp.path().join("log")).unwrap().count();
         let mut step = 0;
@@ -237,7 +241,7 @@ fn wal_stays_bounded_despite_an_idle_shard_and_data_survives_a_kill() {
         node.simulate_kill().await;
         drop(node);
 
-        let node = open_node(&config).await;
+        let node = start_test_node(&config).await;
         assert_eq!(read_shard_samples(&node, shards[0]).await.len(), 2000 * step as usize);
         node.shutdown().await.unwrap();
     });
@@ -247,7 +251,7 @@ fn wal_stays_bounded_despite_an_idle_shard_and_data_survives_a_kill() {
 fn group_stopped_by_a_corrupt_entry_is_reported_and_others_continue() {
     run_async_test(async {
         let dir = tempfile::tempdir().unwrap();
-        let node = open_node(&test_config(dir.path())).await;
+        let node = start_test_node(&replication_config_for_tests(dir.path())).await;
         assert_eq!(node.unready_reason(), None);
 
         let group = Arc::clone(&node.parts.local.wait_for_replica(ShardId(1)).await.unwrap().group);
@@ -263,7 +267,7 @@ fn group_stopped_by_a_corrupt_entry_is_reported_and_others_continue() {
         assert!(matches!(&failed[..], [(shard, _)] if shard == "shard 1"), "{failed:?}");
         assert!(!node.is_caught_up());
         assert!(node.unready_reason().unwrap().contains("has stopped"), "{:?}", node.unready_reason());
-        assert!(node.write(ShardId(1), test_batch(0..1, 0)).await.is_err());
+        assert!(node.write(ShardId(1), build_test_write_batch(0..1, 0)).await.is_err());
         write_batch_per_step(&node, ShardId(2), 1, 0..2).await;
     });
 }
@@ -272,10 +276,10 @@ fn group_stopped_by_a_corrupt_entry_is_reported_and_others_continue() {
 fn replica_whose_raft_core_panics_loses_leadership_and_restarts() {
     run_async_test(async {
         let dir = tempfile::tempdir().unwrap();
-        let node = open_node(&test_config(dir.path())).await;
+        let node = start_test_node(&replication_config_for_tests(dir.path())).await;
         let shard = node.shard_map().load().all_shards()[0];
         write_batch_per_step(&node, shard, 3, 0..5).await;
-        let group = node.parts.context.local_shard_group(shard).unwrap();
+        let group = node.parts.context.local_raft_group_of_shard(shard).unwrap();
         assert!(group.leader_term().is_some() && node.unready_reason().is_none());
 
         // Stop the Raft core with a panic in a callback that it runs.
@@ -290,12 +294,16 @@ fn replica_whose_raft_core_panics_loses_leadership_and_restarts() {
         .unwrap();
 
         assert_eq!((group.leader_term(), group.known_leader()), (None, None));
-        assert!(group.fatal_error().is_some() && node.parts.context.local_shard_group(shard).is_none());
+        assert!(
+            group.fatal_error().is_some() && node.parts.context.local_raft_group_of_shard(shard).is_none()
+        );
         let reason = node.unready_reason().unwrap();
         assert!(reason.contains("has stopped"), "{reason}");
 
         let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
-        while node.unready_reason().is_some() || node.write(shard, test_batch(0..3, 5)).await.is_err() {
+        while node.unready_reason().is_some()
+            || node.write(shard, build_test_write_batch(0..3, 5)).await.is_err()
+        {
             assert!(tokio::time::Instant::now() < deadline, "{:?}", node.startup_progress());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

@@ -16,17 +16,17 @@ use rpc::{Lane, PeerError, Peers, ReadRejection, ReadRequirement, RemoteReplica}
 /// The read indexes of shards, in the order of the request.
 pub(crate) type ReadIndexes = Vec<Result<LogIndex, ReadRejection>>;
 
-/// A stream of the pieces of a snapshot of a Raft group's state.
+/// A stream of the messages that make up a snapshot of a Raft group's state.
 pub(crate) type SnapshotPieces = BoxStream<'static, Result<Bytes, PeerError>>;
 
 /// The RPCs that this node makes to other nodes. The corresponding methods of [`Peers`] document
 /// their behavior and limits.
 pub(crate) trait PeerCalls: Send + Sync + Debug {
-    fn set_address(&self, node: NodeId, address: &str);
+    fn set_peer_address(&self, node: NodeId, address: &str);
     fn remove_peer(&self, node: NodeId);
 
     /// Sets the name by which `node` appears in error and log messages.
-    fn set_name(&self, _node: NodeId, _name: &str) {}
+    fn set_peer_name(&self, _node: NodeId, _name: &str) {}
 
     fn peer_address(&self, node: NodeId) -> Option<Arc<str>>;
     fn peer_ids(&self) -> Vec<NodeId>;
@@ -111,7 +111,7 @@ pub(crate) trait PeerCalls: Send + Sync + Debug {
 }
 
 impl PeerCalls for Peers {
-    fn set_address(&self, node: NodeId, address: &str) {
+    fn set_peer_address(&self, node: NodeId, address: &str) {
         Self::set_address(self, node, address);
     }
 
@@ -119,7 +119,7 @@ impl PeerCalls for Peers {
         Self::remove_peer(self, node);
     }
 
-    fn set_name(&self, node: NodeId, name: &str) {
+    fn set_peer_name(&self, node: NodeId, name: &str) {
         Self::set_name(self, node, name);
     }
 
@@ -184,7 +184,7 @@ impl PeerCalls for Peers {
         fragment: Bytes,
         idle_timeout: Duration,
     ) -> BoxFuture<'_, Result<Vec<u8>, PeerError>> {
-        Box::pin(Self::evaluate_fragment(self, node, fragment, idle_timeout))
+        Box::pin(Self::evaluate_query_fragment_on_node(self, node, fragment, idle_timeout))
     }
 
     fn send_meta_request(
@@ -214,7 +214,7 @@ impl PeerCalls for Peers {
         Box::pin(async move {
             let snapshot = Self::fetch_snapshot(self, node, descriptor, idle_timeout).await?;
             let next = |mut snapshot: rpc::Snapshot| async move {
-                let piece = snapshot.next_part().await.transpose()?;
+                let piece = snapshot.receive_next_snapshot_chunk().await.transpose()?;
                 Some((piece, snapshot))
             };
             Ok(futures::stream::unfold(snapshot, next).boxed())

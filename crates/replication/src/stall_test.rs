@@ -17,7 +17,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::config::PeerSecret;
 use crate::node_test::{
-    START_MS, expected_samples, read_shard_samples, run_async_test, test_batch, test_config,
+    START_MS, build_test_write_batch, expected_samples, read_shard_samples, replication_config_for_tests,
+    run_async_test,
 };
 use crate::raft::group::Group;
 use crate::{Peering, Replication, ReplicationConfig};
@@ -83,10 +84,10 @@ struct ThreeNodeCluster {
 
 impl ThreeNodeCluster {
     async fn start(configure: impl Fn(ReplicationConfig) -> ReplicationConfig) -> Self {
-        Self::start_with_snapshot_rate(0, configure).await
+        Self::start_with_snapshot_rate_limit(0, configure).await
     }
 
-    async fn start_with_snapshot_rate(
+    async fn start_with_snapshot_rate_limit(
         snapshot_bytes_per_second: u64,
         configure: impl Fn(ReplicationConfig) -> ReplicationConfig,
     ) -> Self {
@@ -112,7 +113,7 @@ impl ThreeNodeCluster {
                 node_name: format!("n{index}"),
                 join: join.clone(),
                 bootstrap_expect: 3,
-                ..test_config(dir.path())
+                ..replication_config_for_tests(dir.path())
             };
 
             let secret = PeerSecret::Text(b"a secret of the tests".to_vec());
@@ -135,7 +136,7 @@ impl ThreeNodeCluster {
     async fn wait_for_unthrottled_leader(&self) -> usize {
         let mut found = None;
         wait_until("one of the first two nodes leads", async || {
-            let last = self.nodes[2].parts.context.local_shard_group(SHARD);
+            let last = self.nodes[2].parts.context.local_raft_group_of_shard(SHARD);
             if let Some(group) = last.filter(|group| group.leader_term().is_some())
                 && let Some(to) = group.choose_successor(|_| true)
             {
@@ -144,7 +145,7 @@ impl ThreeNodeCluster {
             }
 
             found = (0..2).find(|index| {
-                let group = self.nodes[*index].parts.context.local_shard_group(SHARD);
+                let group = self.nodes[*index].parts.context.local_raft_group_of_shard(SHARD);
                 group.is_some_and(|group| group.leader_term().is_some())
             });
             found.is_some()
@@ -178,9 +179,9 @@ fn another_replica_leads_while_a_crashed_raft_core_restarts() {
         let cluster = ThreeNodeCluster::start(|config| config).await;
         let leader = cluster.wait_for_unthrottled_leader().await;
         let node = &cluster.nodes[leader];
-        write_until_acknowledged(node, test_batch(0..3, 0)).await;
+        write_until_acknowledged(node, build_test_write_batch(0..3, 0)).await;
 
-        let group = node.parts.context.local_shard_group(SHARD).unwrap();
+        let group = node.parts.context.local_raft_group_of_shard(SHARD).unwrap();
         panic_raft_core(&group).await;
         assert_eq!(
             (group.leader_term(), group.known_leader()),
@@ -193,10 +194,13 @@ fn another_replica_leads_while_a_crashed_raft_core_restarts() {
         .await;
 
         // Writes also succeed through the node whose replica has stopped.
-        write_until_acknowledged(node, test_batch(0..3, 1)).await;
+        write_until_acknowledged(node, build_test_write_batch(0..3, 1)).await;
         let other_nodes = cluster.nodes.iter().filter(|other| !Arc::ptr_eq(other, node));
         let leads = |node: &Arc<Replication>| {
-            node.parts.context.local_shard_group(SHARD).is_some_and(|group| group.leader_term().is_some())
+            node.parts
+                .context
+                .local_raft_group_of_shard(SHARD)
+                .is_some_and(|group| group.leader_term().is_some())
         };
         assert!(other_nodes.clone().any(leads), "another node leads");
 
@@ -232,7 +236,7 @@ fn meta_group_restarts_after_a_core_crash_and_applies_new_changes() {
 
         let change = vec![("retention".to_owned(), "75d".to_owned())];
         wait_until("a setting is changed", async || {
-            cluster.nodes[1].change_settings(change.clone()).await.is_ok()
+            cluster.nodes[1].change_cluster_settings(change.clone()).await.is_ok()
         })
         .await;
         wait_until("the node follows the cluster's state", async || {
@@ -246,7 +250,7 @@ fn meta_group_restarts_after_a_core_crash_and_applies_new_changes() {
 
 /// Builds a batch of 20 new series with labels of 8 KiB each, 160 KiB in total.
 fn large_batch(step: usize) -> Arc<ShardBatch> {
-    let mut large = ShardBatch { series: Vec::new(), ..ShardBatch::clone(&test_batch(0..0, 0)) };
+    let mut large = ShardBatch { series: Vec::new(), ..ShardBatch::clone(&build_test_write_batch(0..0, 0)) };
     for n in 0..20 {
         let mut state = (step * 20 + n) as u64;
         let long_value: String = (0..512)
@@ -286,7 +290,8 @@ fn slow_member_does_not_prevent_log_purging() {
             write_until_acknowledged(leader, large_batch(step)).await;
         }
 
-        let (positions, last) = leader.parts.context.local_shard_group(SHARD).unwrap().matched_indexes();
+        let (positions, last) =
+            leader.parts.context.local_raft_group_of_shard(SHARD).unwrap().matched_indexes();
         let slowest = positions.values().min().copied().unwrap_or(0);
         assert!(slowest + 20 < last, "the slow member is behind: {positions:?} of {last}");
         wait_until("the log has been purged", async || {
@@ -312,7 +317,7 @@ fn slow_member_does_not_prevent_log_purging() {
 #[test]
 fn catch_up_completes_under_load_even_if_the_log_is_purged_during_the_snapshot() {
     run_async_test(async {
-        let cluster = ThreeNodeCluster::start_with_snapshot_rate(1 << 20, |config| ReplicationConfig {
+        let cluster = ThreeNodeCluster::start_with_snapshot_rate_limit(1 << 20, |config| ReplicationConfig {
             log_bytes: 512 << 10,
             log: LogConfig { segment_bytes: 256 << 10, ..config.log.clone() },
             ..config
@@ -347,7 +352,7 @@ fn catch_up_completes_under_load_even_if_the_log_is_purged_during_the_snapshot()
             }];
             write_until_acknowledged(
                 leader,
-                Arc::new(ShardBatch { metadata, ..ShardBatch::clone(&test_batch(0..1, 0)) }),
+                Arc::new(ShardBatch { metadata, ..ShardBatch::clone(&build_test_write_batch(0..1, 0)) }),
             )
             .await;
             member.metrics.installed_snapshots.get() > 0 && applied(&cluster.nodes[2]) + 10 >= applied(leader)
@@ -367,7 +372,7 @@ fn proposal_to_a_hibernating_shard_contacts_a_quorum_first() {
     run_async_test(async {
         let cluster = ThreeNodeCluster::start(|config| config).await;
         let leader = &cluster.nodes[cluster.wait_for_unthrottled_leader().await];
-        write_until_acknowledged(leader, test_batch(0..1, 0)).await;
+        write_until_acknowledged(leader, build_test_write_batch(0..1, 0)).await;
         let handle = leader.parts.local.wait_for_replica(SHARD).await.unwrap();
 
         // Wait until the last quorum acknowledgement is too old for the leader to rely on.
@@ -383,7 +388,7 @@ fn proposal_to_a_hibernating_shard_contacts_a_quorum_first() {
         .await;
 
         let term = handle.group.leader_term().unwrap();
-        let entry = handle.shard.plan_retention_floor(START_MS - 1, START_MS);
+        let entry = handle.shard.build_retention_floor_entry(START_MS - 1, START_MS);
         assert!(!entry.is_empty());
         handle.propose_maintenance_entry(term, entry).await.unwrap();
         assert_eq!(handle.shard.retention_floor(), START_MS - 1);

@@ -88,7 +88,7 @@ pub(crate) struct DialOptions<'a> {
 }
 
 impl DialOptions<'_> {
-    pub(crate) fn describe_peer(&self) -> String {
+    pub(crate) fn peer_name_and_address(&self) -> String {
         match self.expected_node {
             Some(node) => self.names.name_with_address(node, self.address),
             None => self.address.to_owned(),
@@ -113,7 +113,7 @@ impl DialOptions<'_> {
     }
 
     fn unreachable_error(&self, reason: &(impl ToString + ?Sized)) -> PeerError {
-        PeerError::Unreachable { peer: self.describe_peer(), reason: reason.to_string() }
+        PeerError::Unreachable { peer: self.peer_name_and_address(), reason: reason.to_string() }
     }
 
     async fn establish_connection(&self) -> Result<(Client, Identity), PeerError> {
@@ -122,7 +122,7 @@ impl DialOptions<'_> {
         let mut stream: Stream = match &self.security.tls {
             None => Box::new(stream),
             Some(tls) => {
-                let connector = TlsConnector::from(Arc::clone(&tls.current_configs().client));
+                let connector = TlsConnector::from(Arc::clone(&tls.current_tls_configs().client));
                 let stream = connector.connect(tls.server_name(), stream).await;
                 Box::new(stream.map_err(|error| self.unreachable_error(&format!("TLS: {error}")))?)
             }
@@ -138,11 +138,13 @@ impl DialOptions<'_> {
         .await;
         let peer = handshake_result.map_err(|error| match error {
             HandshakeError::Io(error) => self.unreachable_error(&format!("handshake: {error}")),
-            HandshakeError::Rejected(reason) => PeerError::Rejected { peer: self.describe_peer(), reason },
+            HandshakeError::Rejected(reason) => {
+                PeerError::Rejected { peer: self.peer_name_and_address(), reason }
+            }
         })?;
         if self.expected_node.is_some_and(|node| node != peer.node) {
             let reason = format!("node {} is now at its address", self.names.display_name(peer.node));
-            return Err(PeerError::Rejected { peer: self.describe_peer(), reason });
+            return Err(PeerError::Rejected { peer: self.peer_name_and_address(), reason });
         }
 
         let labels = PeerLane::new(peer.node, self.lane);
@@ -166,7 +168,7 @@ impl DialOptions<'_> {
             .map_err(|error| self.unreachable_error(&error))?;
 
         let open_connections = self.metrics.connections.get_or_create_owned(&labels);
-        let peer_name = self.describe_peer();
+        let peer_name = self.peer_name_and_address();
         open_connections.inc();
         executor.0.spawn(async move {
             if let Err(error) = connection.await {

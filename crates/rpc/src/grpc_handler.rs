@@ -71,7 +71,7 @@ impl Peer for GrpcHandler {
         self.check_peer_is_member()?;
         let request = request.into_inner();
         let select = parse_selector(request.selector, &*self.service)?;
-        let source = self.open_replica(request.replica).await?;
+        let source = self.open_shard_replica_for_reading(request.replica).await?;
 
         let (sender, parts) = mpsc::channel(PARTS_AHEAD);
         // When the response stream is dropped, the running select stops at its next cancellation
@@ -100,12 +100,13 @@ impl Peer for GrpcHandler {
         let wire::LookupRequest { replica, selector: selected, kind, name, limit } = request.into_inner();
         let kind = wire::LookupKind::try_from(kind).unwrap_or(wire::LookupKind::Unknown);
         let select = parse_selector(selected, &*self.service)?;
-        let source = self.open_replica(replica).await?;
+        let source = self.open_shard_replica_for_reading(replica).await?;
 
         let guard = CancelOnDrop(Arc::clone(&select.budget));
-        let result =
-            tokio::task::spawn_blocking(move || execute_lookup(source.as_ref(), &select, kind, &name, limit))
-                .await;
+        let result = tokio::task::spawn_blocking(move || {
+            execute_label_or_metadata_lookup(source.as_ref(), &select, kind, &name, limit)
+        })
+        .await;
         drop(guard);
         match result {
             Ok(Ok(response)) => Ok(Response::new(response)),
@@ -119,7 +120,8 @@ impl Peer for GrpcHandler {
         request: Request<wire::FragmentRequest>,
     ) -> Result<Response<Self::FragmentStream>, Status> {
         self.check_peer_is_member()?;
-        let partial = self.service.evaluate_fragment(self.peer.node, request.into_inner().fragment).await;
+        let partial =
+            self.service.evaluate_query_fragment(self.peer.node, request.into_inner().fragment).await;
         let mut rest = Bytes::from(partial.map_err(|failure| status::to_grpc_status(&failure))?);
         // Send the fragment's result in parts, because raw series can exceed the gRPC message size
         // limit.
@@ -180,11 +182,14 @@ impl Peer for GrpcHandler {
 impl GrpcHandler {
     fn check_peer_is_member(&self) -> Result<(), Status> {
         self.service
-            .check_admission(self.peer.node, AdmissionKind::Data)
+            .authorize_peer_call(self.peer.node, AdmissionKind::Data)
             .map_err(|failure| status::to_grpc_status(&failure))
     }
 
-    async fn open_replica(&self, replica: Option<wire::Replica>) -> Result<Arc<dyn SeriesSource>, Status> {
+    async fn open_shard_replica_for_reading(
+        &self,
+        replica: Option<wire::Replica>,
+    ) -> Result<Arc<dyn SeriesSource>, Status> {
         let replica = replica.ok_or_else(|| invalid_argument_status("the request names no replica"))?;
         let source =
             self.service.wait_for_replica(ShardId(replica.shard), decode_read_requirement(&replica)).await;
@@ -229,7 +234,7 @@ fn send_series(
     while series.next_series(&mut data)? {
         let mut from = Some(0);
         while let Some(start) = from {
-            from = series::encode_record(&data, start, &mut part);
+            from = series::encode_series_record(&data, start, &mut part);
             if part.len() >= PART_BYTES {
                 let full = std::mem::replace(&mut part, Vec::with_capacity(PART_BYTES + PART_BYTES / 4));
                 parts
@@ -245,7 +250,7 @@ fn send_series(
     Ok(())
 }
 
-fn execute_lookup(
+fn execute_label_or_metadata_lookup(
     source: &dyn SeriesSource,
     select: &SelectRequest,
     kind: wire::LookupKind,
@@ -359,7 +364,7 @@ fn execute_call<'a>(
     Box::pin(async move {
         let work = async {
             let kind = wire::Kind::try_from(kind);
-            service.check_admission(
+            service.authorize_peer_call(
                 peer.node,
                 if kind == Ok(wire::Kind::Raft) { AdmissionKind::Raft } else { AdmissionKind::Data },
             )?;
@@ -399,7 +404,7 @@ async fn handle_write(
 ) -> Result<Bytes, Failure> {
     let shard = u32::try_from(shard).map_err(|_| Failure::invalid("there is no such shard"))?;
     let mut batch = batch::decode(body).map_err(|error| Failure::invalid(error.to_string()))?;
-    batch.origin = batch::decode_origin(origin);
+    batch.origin = batch::decode_write_origin(origin);
     let written = service.write_batch(peer.node, ShardId(shard), batch, timeout).await;
     Ok(report::encode(&written).into())
 }
@@ -407,7 +412,7 @@ async fn handle_write(
 async fn handle_read_index(service: &dyn PeerService, body: Bytes) -> Result<Bytes, Failure> {
     let request = wire::ReadIndexRequest::decode(body)
         .map_err(|error| Failure::invalid(format!("read index request: {error}")))?;
-    let indexes = service.read_indexes(request.shards.into_iter().map(ShardId).collect()).await;
+    let indexes = service.raft_read_indexes(request.shards.into_iter().map(ShardId).collect()).await;
     let indexes = indexes.into_iter().map(|index| match index {
         Ok(index) => wire::ReadIndex { index: index.0, ..Default::default() },
         Err(ReadRejection::NotLeader(leader)) => wire::ReadIndex {

@@ -58,12 +58,12 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     lane: Lane,
     version: u16,
 ) -> Result<Identity, HandshakeError> {
-    let hello = build_hello(local, lane, version)?;
+    let hello = build_handshake_hello(local, lane, version)?;
     send_message(stream, &hello).await?;
 
     let challenge = receive_response(stream).await?;
-    let (peer_version, peer) =
-        parse_challenge(&challenge).ok_or_else(|| rejection_error("failed to decode its challenge"))?;
+    let (peer_version, peer) = parse_handshake_challenge(&challenge)
+        .ok_or_else(|| rejection_error("failed to decode its challenge"))?;
     check_version_and_cluster(local, peer_version, &peer)?;
 
     let keys = secret.valid_keys();
@@ -74,7 +74,7 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     send_message(stream, &proofs).await?;
 
     let welcome = receive_response(stream).await?;
-    if find_proven_key(&keys, b"answerer", &hello, &challenge, &welcome).is_none() {
+    if find_secret_matching_hmac_proofs(&keys, b"answerer", &hello, &challenge, &welcome).is_none() {
         return Err(rejection_error("it does not know the cluster's secret (--cluster.secret-file)"));
     }
     Ok(peer)
@@ -107,21 +107,21 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
     secret: &Secret,
 ) -> Result<AcceptedPeer, HandshakeError> {
     let hello = receive_message(stream).await?;
-    let (version, lane, peer) =
-        parse_hello(&hello).ok_or_else(|| rejection_error("this port is for nodes of an Isobar cluster"))?;
+    let (version, lane, peer) = parse_handshake_hello(&hello)
+        .ok_or_else(|| rejection_error("this port is for nodes of an Isobar cluster"))?;
     check_version_and_cluster(local, version, &peer)?;
     let (Some(lane), true) = (lane, peer.node.0 != 0) else {
         return Err(rejection_error("the handshake names no node or an unknown kind of traffic"));
     };
 
-    let challenge = build_challenge(local)?;
+    let challenge = build_handshake_challenge(local)?;
     let mut message = vec![STATUS_OK];
     message.extend_from_slice(&challenge);
     send_message(stream, &message).await?;
 
     let proofs = receive_message(stream).await?;
     let keys = secret.valid_keys();
-    let Some(key) = find_proven_key(&keys, b"caller", &hello, &challenge, &proofs) else {
+    let Some(key) = find_secret_matching_hmac_proofs(&keys, b"caller", &hello, &challenge, &proofs) else {
         return Err(rejection_error("the caller does not know the cluster's secret (--cluster.secret-file)"));
     };
 
@@ -169,23 +169,23 @@ fn random_nonce() -> Result<[u8; NONCE_LEN], HandshakeError> {
     Ok(nonce)
 }
 
-fn build_hello(local: &Identity, lane: Lane, version: u16) -> Result<Vec<u8>, HandshakeError> {
+fn build_handshake_hello(local: &Identity, lane: Lane, version: u16) -> Result<Vec<u8>, HandshakeError> {
     let mut out = MAGIC.to_vec();
     out.extend_from_slice(&version.to_be_bytes());
     out.push(lane.to_number());
-    encode_identity(&mut out, local);
+    encode_node_identity(&mut out, local);
     out.extend_from_slice(&random_nonce()?);
     Ok(out)
 }
 
-fn build_challenge(local: &Identity) -> Result<Vec<u8>, HandshakeError> {
+fn build_handshake_challenge(local: &Identity) -> Result<Vec<u8>, HandshakeError> {
     let mut out = WIRE_VERSION.to_be_bytes().to_vec();
-    encode_identity(&mut out, local);
+    encode_node_identity(&mut out, local);
     out.extend_from_slice(&random_nonce()?);
     Ok(out)
 }
 
-fn encode_identity(out: &mut Vec<u8>, identity: &Identity) {
+fn encode_node_identity(out: &mut Vec<u8>, identity: &Identity) {
     out.extend_from_slice(&identity.cluster_id.to_be_bytes());
     out.extend_from_slice(&identity.node.0.to_be_bytes());
     let name = identity.cluster_name.as_bytes();
@@ -196,13 +196,13 @@ fn encode_identity(out: &mut Vec<u8>, identity: &Identity) {
 
 /// Parses a hello message into version, lane and identity. A newer version may have a different
 /// format, in which case only the version is meaningful.
-fn parse_hello(bytes: &[u8]) -> Option<(u16, Option<Lane>, Identity)> {
+fn parse_handshake_hello(bytes: &[u8]) -> Option<(u16, Option<Lane>, Identity)> {
     let rest = bytes.strip_prefix(MAGIC)?;
     let (version, rest) = rest.split_first_chunk()?;
     let version = u16::from_be_bytes(*version);
     let parsed = || {
         let (&lane, rest) = rest.split_first()?;
-        Some((Lane::from_number(lane), parse_identity(rest)?))
+        Some((Lane::from_number(lane), parse_node_identity(rest)?))
     };
     match parsed() {
         Some((lane, identity)) => Some((version, lane, identity)),
@@ -211,10 +211,10 @@ fn parse_hello(bytes: &[u8]) -> Option<(u16, Option<Lane>, Identity)> {
     }
 }
 
-fn parse_challenge(bytes: &[u8]) -> Option<(u16, Identity)> {
+fn parse_handshake_challenge(bytes: &[u8]) -> Option<(u16, Identity)> {
     let (version, rest) = bytes.split_first_chunk()?;
     let version = u16::from_be_bytes(*version);
-    match parse_identity(rest) {
+    match parse_node_identity(rest) {
         Some(identity) => Some((version, identity)),
         None if version > WIRE_VERSION => Some((version, unknown_identity())),
         None => None,
@@ -225,7 +225,7 @@ fn unknown_identity() -> Identity {
     Identity { cluster_name: String::new(), cluster_id: 0, node: NodeId(0) }
 }
 
-fn parse_identity(bytes: &[u8]) -> Option<Identity> {
+fn parse_node_identity(bytes: &[u8]) -> Option<Identity> {
     let (cluster_id, rest) = bytes.split_first_chunk()?;
     let (node, rest) = rest.split_first_chunk()?;
     let (&len, rest) = rest.split_first()?;
@@ -254,7 +254,7 @@ fn compute_proof(key: &Key, role: &[u8], hello: &[u8], challenge: &[u8]) -> hmac
 }
 
 /// Returns the cluster secret key that verifies one of the handshake HMACs in `proofs`, if any.
-fn find_proven_key<'a>(
+fn find_secret_matching_hmac_proofs<'a>(
     keys: &'a [Key],
     role: &[u8],
     hello: &[u8],
@@ -412,7 +412,7 @@ mod tests {
         let rogue = async {
             receive_message(&mut server_stream).await.unwrap();
             let mut message = vec![STATUS_OK];
-            message.extend_from_slice(&build_challenge(&b).unwrap());
+            message.extend_from_slice(&build_handshake_challenge(&b).unwrap());
             send_message(&mut server_stream, &message).await.unwrap();
             let mut echoed = vec![STATUS_OK];
             echoed.extend_from_slice(&receive_message(&mut server_stream).await.unwrap());
@@ -432,7 +432,7 @@ mod tests {
         let eu = test_identity("eu", 7, 1);
         let s = test_secret("a secret of 16+ bytes");
         let mut valid_hello = Vec::new();
-        let hello = build_hello(&eu, Lane::Data, 1).unwrap();
+        let hello = build_handshake_hello(&eu, Lane::Data, 1).unwrap();
         valid_hello.extend_from_slice(&(hello.len() as u16).to_be_bytes());
         valid_hello.extend_from_slice(&hello);
 

@@ -31,7 +31,7 @@ use crate::wire;
 
 /// The approximate maximum size of a frame of batched calls, in bytes.
 const FRAME_BYTES: usize = 1 << 20;
-/// The maximum number of requests queued for the lane's task.
+/// The maximum number of requests queued for the task that owns a connection to a peer.
 const QUEUE_CAPACITY: usize = 4096;
 /// The number of bytes that each call counts against the frame size and the flow-control budget, in
 /// addition to its body.
@@ -69,14 +69,14 @@ struct QueuedCall {
     budget: OwnedSemaphorePermit,
 }
 
-/// A request to the task that owns a lane's connection.
+/// A request to the task that owns one connection (lane) to a peer.
 enum LaneRequest {
     Call(QueuedCall),
     /// Requests the connection's gRPC client, for calls that use a separate HTTP/2 stream.
     Client(oneshot::Sender<Result<Client, PeerError>>),
 }
 
-/// The handle through which calls are sent on a lane.
+/// The handle for sending calls on one lane: the connection to a peer for one class of traffic.
 pub(crate) struct LaneHandle {
     node: NodeId,
     lane: Lane,
@@ -89,7 +89,7 @@ pub(crate) struct LaneHandle {
     connect_failed: Arc<AtomicBool>,
 }
 
-/// The configuration and state shared by all lanes.
+/// The configuration and state shared by all connections (lanes) to peers.
 #[derive(Clone)]
 pub(crate) struct LaneContext {
     pub(crate) local_identity: LocalIdentity,
@@ -100,8 +100,9 @@ pub(crate) struct LaneContext {
 }
 
 impl LaneHandle {
-    /// Starts the lane's task on `runtime`; it ends when the handle is dropped.
-    pub(crate) fn start(
+    /// Starts the task that owns the connection to the peer on `runtime`. The task ends when the
+    /// returned handle is dropped.
+    pub(crate) fn spawn_connection_task(
         context: LaneContext,
         runtime: &tokio::runtime::Handle,
         node: NodeId,
@@ -124,18 +125,18 @@ impl LaneHandle {
             last_connect_error: None,
             connect_failed: Arc::clone(&connect_failed),
         };
-        runtime.spawn(runner.run());
+        runtime.spawn(runner.connect_and_send_queued_calls());
 
         let budget = Arc::new(Semaphore::new(budget_bytes));
         Self { node, lane, queue, budget, budget_bytes, address, names, metrics, connect_failed }
     }
 
-    /// Whether the last connection attempt on this lane failed.
+    /// Whether the last attempt to connect to the peer failed.
     pub(crate) fn last_connect_failed(&self) -> bool {
         self.connect_failed.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn describe_peer(&self) -> String {
+    pub(crate) fn peer_name_with_address(&self) -> String {
         self.names.name_with_address(self.node, &self.address.borrow())
     }
 
@@ -143,16 +144,16 @@ impl LaneHandle {
     /// byte budget allows.
     pub(crate) async fn send_call(&self, call: Call) -> CallResult {
         let timeout = call.timeout;
-        match tokio::time::timeout(timeout, self.enqueue_and_wait(call)).await {
+        match tokio::time::timeout(timeout, self.enqueue_call_and_await_response(call)).await {
             Ok(result) => result,
             Err(_) => {
                 self.metrics.timeouts.get_or_create(&PeerLane::new(self.node, self.lane)).inc();
-                Err(PeerError::Timeout { peer: self.describe_peer(), after: timeout })
+                Err(PeerError::Timeout { peer: self.peer_name_with_address(), after: timeout })
             }
         }
     }
 
-    async fn enqueue_and_wait(&self, call: Call) -> CallResult {
+    async fn enqueue_call_and_await_response(&self, call: Call) -> CallResult {
         let Call { kind, group, body, timeout, allow_delay, origin } = call;
         let deadline = Instant::now() + timeout;
         let cost = (body.len() + CALL_OVERHEAD_BYTES).min(self.budget_bytes);
@@ -168,20 +169,20 @@ impl LaneHandle {
         response_receiver.await.unwrap_or_else(|_| Err(self.node_removed_error()))
     }
 
-    /// Returns the client of the lane's connection, connecting first if necessary.
+    /// Returns the gRPC client of this connection to the peer, connecting first if necessary.
     pub(crate) async fn get_or_connect_client(&self, timeout: Duration) -> Result<Client, PeerError> {
         let request = async {
             let (sender, receiver) = oneshot::channel();
             self.queue.send(LaneRequest::Client(sender)).await.map_err(|_| self.node_removed_error())?;
             receiver.await.unwrap_or_else(|_| Err(self.node_removed_error()))
         };
-        let timed_out = || Err(PeerError::Timeout { peer: self.describe_peer(), after: timeout });
+        let timed_out = || Err(PeerError::Timeout { peer: self.peer_name_with_address(), after: timeout });
         tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| timed_out())
     }
 
     fn node_removed_error(&self) -> PeerError {
         PeerError::Unreachable {
-            peer: self.describe_peer(),
+            peer: self.peer_name_with_address(),
             reason: "the node was removed from the cluster".to_owned(),
         }
     }
@@ -211,14 +212,14 @@ struct PendingCall {
 
 /// The reason why the call stream of a connection ended.
 enum SessionEnd {
-    /// The lane's handle was dropped, so no more calls can arrive.
+    /// The [`LaneHandle`] that submits calls was dropped, so no more calls can arrive.
     Dropped,
     /// The connection broke or the peer's address changed. Pending calls fail with this error.
     Broken(PeerError),
 }
 
 impl LaneTask {
-    async fn run(mut self) {
+    async fn connect_and_send_queued_calls(mut self) {
         while let Some(first) = self.requests.recv().await {
             if let Some((error, until)) = &self.last_connect_error
                 && Instant::now() < *until
@@ -239,7 +240,7 @@ impl LaneTask {
                 names: &self.context.names,
                 metrics: &self.context.metrics,
             };
-            let peer = dial.describe_peer();
+            let peer = dial.peer_name_and_address();
 
             match dial.connect_to_peer().await {
                 Ok((client, _)) => {
@@ -247,7 +248,7 @@ impl LaneTask {
                     if self.last_connect_error.take().is_some() {
                         tracing::info!(%peer, lane = self.lane.as_str(), "a peer is reachable again");
                     }
-                    match self.run_session(client, &peer, first).await {
+                    match self.exchange_calls_until_stream_ends(client, &peer, first).await {
                         SessionEnd::Dropped => return,
                         SessionEnd::Broken(error) => {
                             tracing::info!(lane = self.lane.as_str(), %error, "lost the connection to a peer");
@@ -270,11 +271,16 @@ impl LaneTask {
     }
 
     /// Sends calls and dispatches their responses until the stream ends.
-    async fn run_session(&mut self, mut client: Client, peer: &str, first: LaneRequest) -> SessionEnd {
+    async fn exchange_calls_until_stream_ends(
+        &mut self,
+        mut client: Client,
+        peer: &str,
+        first: LaneRequest,
+    ) -> SessionEnd {
         let broken =
             |reason: &str| PeerError::Unreachable { peer: peer.to_owned(), reason: reason.to_owned() };
         let mut session = Session::new(client.clone());
-        session.accept_request(first);
+        session.enqueue_call_or_return_client(first);
 
         let (frames, outgoing) = mpsc::channel(1);
         let opening = client.exchange(ReceiverStream::new(outgoing));
@@ -293,12 +299,12 @@ impl LaneTask {
             tokio::select! {
                 biased;
                 frame = responses.message() => match frame {
-                    Ok(Some(frame)) => session.dispatch_responses(frame),
+                    Ok(Some(frame)) => session.deliver_responses_to_callers(frame),
                     Ok(None) => return session.fail_all_calls(broken("the peer closed the connection")),
                     Err(status) => return session.fail_all_calls(broken(status.message())),
                 },
                 () = sleep_until_or_forever(deadline), if deadline.is_some() => {
-                    let expired = session.expire_calls();
+                    let expired = session.fail_timed_out_calls();
                     self.context.metrics.timeouts.get_or_create(&self.metric_labels).inc_by(expired.count);
                     if expired.is_unresponsive {
                         return session.fail_all_calls(broken("the stream is unresponsive and was closed"));
@@ -323,7 +329,7 @@ impl LaneTask {
                         return SessionEnd::Dropped;
                     }
                     for request in batch.drain(..) {
-                        session.accept_request(request);
+                        session.enqueue_call_or_return_client(request);
                     }
                 },
             }
@@ -357,7 +363,7 @@ struct Session {
     next_id: u64,
     outbox: VecDeque<(Instant, wire::Call)>,
     outbox_bytes: usize,
-    /// The number of calls in the outbox that must be sent without delay.
+    /// The number of queued calls in `outbox` that must be sent without a batching delay.
     urgent_calls: usize,
     pending: HashMap<u64, PendingCall>,
     deadlines: BinaryHeap<Reverse<(Instant, u64)>>,
@@ -366,7 +372,7 @@ struct Session {
     unresponsive_since: Option<Instant>,
 }
 
-/// The number of calls that [`Session::expire_calls`] failed, and whether the connection is
+/// The number of calls that [`Session::fail_timed_out_calls`] failed, and whether the connection is
 /// unresponsive.
 struct ExpiredCalls {
     count: u64,
@@ -388,7 +394,7 @@ impl Session {
         }
     }
 
-    fn accept_request(&mut self, request: LaneRequest) {
+    fn enqueue_call_or_return_client(&mut self, request: LaneRequest) {
         match request {
             LaneRequest::Client(sender) => {
                 let _ = sender.send(Ok(self.client.clone()));
@@ -448,7 +454,7 @@ impl Session {
         wire::CallFrame { calls }
     }
 
-    fn dispatch_responses(&mut self, frame: wire::ResponseFrame) {
+    fn deliver_responses_to_callers(&mut self, frame: wire::ResponseFrame) {
         self.last_received_at = Instant::now();
         self.unresponsive_since = None;
         for wire::CallResponse { id, body, failure } in frame.responses {
@@ -474,7 +480,7 @@ impl Session {
     }
 
     /// Fails the pending calls whose deadline has passed.
-    fn expire_calls(&mut self) -> ExpiredCalls {
+    fn fail_timed_out_calls(&mut self) -> ExpiredCalls {
         let now = Instant::now();
         let mut expired = ExpiredCalls { count: 0, is_unresponsive: false };
 

@@ -10,7 +10,7 @@ use model::NodeId;
 
 use crate::identity::Lane;
 
-/// The metric labels that identify a peer and a lane.
+/// The metric labels that identify a peer and a lane (the connection for one class of traffic).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct PeerLane {
     pub(crate) peer: String,

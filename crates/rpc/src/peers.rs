@@ -69,7 +69,7 @@ struct Peer {
 }
 
 impl Peer {
-    fn lane_handle(&self, lane: Lane) -> &LaneHandle {
+    fn connection_for_lane(&self, lane: Lane) -> &LaneHandle {
         &self.lanes[usize::from(lane.to_number())]
     }
 
@@ -134,7 +134,14 @@ impl Peers {
                 Lane::Data => (&self.runtimes.data, self.config.data_bytes),
                 Lane::Request => (&self.runtimes.data, self.config.request_bytes),
             };
-            LaneHandle::start(self.context.clone(), runtime, node, lane, receiver.clone(), budget)
+            LaneHandle::spawn_connection_task(
+                self.context.clone(),
+                runtime,
+                node,
+                lane,
+                receiver.clone(),
+                budget,
+            )
         });
         peers.insert(
             node,
@@ -206,10 +213,15 @@ impl Peers {
         self.peers.read().get(&node).map(Arc::clone).ok_or(PeerError::UnknownNode(node))
     }
 
-    async fn call_on_lane(&self, node: NodeId, lane: Lane, call: Call) -> Result<Bytes, PeerError> {
+    async fn send_rpc_over_peer_connection(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        call: Call,
+    ) -> Result<Bytes, PeerError> {
         let peer = self.find_peer(node)?;
-        let peer_name = || peer.lane_handle(lane).describe_peer();
-        let result = peer.lane_handle(lane).send_call(call).await;
+        let peer_name = || peer.connection_for_lane(lane).peer_name_with_address();
+        let result = peer.connection_for_lane(lane).send_call(call).await;
         peer.record_response(&result);
         result.map_err(|error| match error {
             PeerError::Timeout { peer, after } if peer.is_empty() => {
@@ -232,7 +244,7 @@ impl Peers {
         timeout: Duration,
     ) -> Result<Bytes, PeerError> {
         let call = Call { kind: wire::Kind::Raft, group, body: message, timeout, allow_delay, origin: 0 };
-        self.call_on_lane(node, lane, call).await
+        self.send_rpc_over_peer_connection(node, lane, call).await
     }
 
     /// Sends a batch to `node`, which commits it if it leads the shard. The batch is not buffered
@@ -245,7 +257,7 @@ impl Peers {
         timeout: Duration,
     ) -> Result<WriteResponse, PeerError> {
         let body = Bytes::from(batch::encode(batch));
-        let origin = batch::encode_origin(batch.origin);
+        let origin = batch::encode_write_origin(batch.origin);
         let call = Call {
             kind: wire::Kind::Write,
             group: shard.0.into(),
@@ -254,7 +266,7 @@ impl Peers {
             allow_delay: false,
             origin,
         };
-        let response = self.call_on_lane(node, Lane::Request, call).await?;
+        let response = self.send_rpc_over_peer_connection(node, Lane::Request, call).await?;
         report::decode(&response).map_err(|error| self.malformed_response_error(node, error))
     }
 
@@ -270,7 +282,7 @@ impl Peers {
         let body = Bytes::from(request.encode_to_vec());
         let call =
             Call { kind: wire::Kind::ReadIndex, group: 0, body, timeout, allow_delay: false, origin: 0 };
-        let response = self.call_on_lane(node, Lane::Control, call).await?;
+        let response = self.send_rpc_over_peer_connection(node, Lane::Control, call).await?;
 
         let response = wire::ReadIndexResponse::decode(response)
             .map_err(|_| self.malformed_response_error(node, Malformed("not a read index response")))?;
@@ -293,7 +305,7 @@ impl Peers {
     /// Evaluates an opaque plan fragment on `node` and returns the partial result. Its size is not
     /// limited here; the caller sets a limit in the fragment. `idle_timeout` bounds the wait for
     /// each part. Dropping the future cancels the remote work.
-    pub async fn evaluate_fragment(
+    pub async fn evaluate_query_fragment_on_node(
         &self,
         node: NodeId,
         fragment: Bytes,
@@ -379,7 +391,7 @@ impl Peers {
         })
     }
 
-    pub(crate) async fn send_lookup(
+    pub(crate) async fn send_lookup_rpc(
         &self,
         node: NodeId,
         request: wire::LookupRequest,
@@ -391,7 +403,7 @@ impl Peers {
         .await
     }
 
-    pub(crate) async fn start_select(
+    pub(crate) async fn start_series_select_rpc(
         &self,
         node: NodeId,
         request: wire::SelectRequest,
@@ -415,13 +427,13 @@ impl Peers {
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let peer = self.find_peer(node)?;
-        let lane = peer.lane_handle(lane);
+        let lane = peer.connection_for_lane(lane);
 
         let request = async {
             let client = lane.get_or_connect_client(timeout).await?;
-            call(client).await.map_err(|status| status_to_peer_error(&status, lane.describe_peer()))
+            call(client).await.map_err(|status| status_to_peer_error(&status, lane.peer_name_with_address()))
         };
-        let timed_out = || Err(PeerError::Timeout { peer: lane.describe_peer(), after: timeout });
+        let timed_out = || Err(PeerError::Timeout { peer: lane.peer_name_with_address(), after: timeout });
         let result = tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| timed_out());
 
         peer.record_response(&result);
@@ -468,7 +480,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Returns the next part of the snapshot, or `None` once the sender has ended the stream.
-    pub async fn next_part(&mut self) -> Result<Option<Bytes>, PeerError> {
+    pub async fn receive_next_snapshot_chunk(&mut self) -> Result<Option<Bytes>, PeerError> {
         let timed_out = || PeerError::Timeout { peer: self.peer.clone(), after: self.idle_timeout };
         let part =
             tokio::time::timeout(self.idle_timeout, self.parts.message()).await.map_err(|_| timed_out())?;

@@ -28,7 +28,8 @@ use crate::peers::{Peers, status_to_peer_error};
 use crate::service::ReadRequirement;
 use crate::wire;
 
-/// The number of response parts that a remote select reads ahead of its consumer.
+/// The number of streamed response messages that a select on a remote replica reads ahead of its
+/// consumer.
 const PARTS_AHEAD: usize = 2;
 /// How often a waiting call checks whether its query was stopped.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -43,7 +44,7 @@ pub struct RemoteReplica {
     nodes: Arc<[NodeId]>,
     shard: ShardId,
     requirement: ReadRequirement,
-    /// The maximum wait for the start of a response, and between two of its parts.
+    /// The maximum wait for the start of a streamed response, and between two of its messages.
     idle_timeout: Duration,
 }
 
@@ -65,7 +66,10 @@ impl RemoteReplica {
 
     /// Sends a request to the nodes in order, adding the next node after a failure or after
     /// [`HEDGE_DELAY`]. Returns the first successful response and its node.
-    async fn hedged_request<T, F>(&self, send_request: impl Fn(NodeId) -> F) -> Result<(NodeId, T), Failure>
+    async fn send_hedged_request<T, F>(
+        &self,
+        send_request: impl Fn(NodeId) -> F,
+    ) -> Result<(NodeId, T), Failure>
     where
         F: Future<Output = Result<T, PeerError>>,
     {
@@ -110,7 +114,7 @@ impl RemoteReplica {
 
     /// Sends a lookup request and blocks this thread until the response arrives or the query is
     /// stopped.
-    fn blocking_lookup(
+    fn send_lookup_request_blocking(
         &self,
         selector: wire::Selector,
         budget: &Arc<QueryBudget>,
@@ -131,7 +135,7 @@ impl RemoteReplica {
         let task_budget = Arc::clone(budget);
         self.peers.data_runtime().spawn(async move {
             let response = tokio::select! {
-                response = this.hedged_request(|node| this.peers.send_lookup(node, request.clone(), this.idle_timeout)) => response.map(|(_, response)| response),
+                response = this.send_hedged_request(|node| this.peers.send_lookup_rpc(node, request.clone(), this.idle_timeout)) => response.map(|(_, response)| response),
                 failure = wait_for_cancellation(&task_budget) => Err(failure),
                 () = sender.closed() => return,
             };
@@ -159,7 +163,7 @@ impl RemoteReplica {
 /// failure.
 async fn wait_for_cancellation(budget: &QueryBudget) -> Failure {
     loop {
-        if let Err(failure) = budget.check_may_continue() {
+        if let Err(failure) = budget.check_cancellation_and_limits() {
             return failure;
         }
         tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
@@ -168,14 +172,14 @@ async fn wait_for_cancellation(budget: &QueryBudget) -> Failure {
 
 impl SeriesSource for RemoteReplica {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        request.budget.check_may_continue()?;
+        request.budget.check_cancellation_and_limits()?;
         let call = wire::SelectRequest {
             replica: Some(self.to_wire_replica()),
             selector: Some(to_wire_selector(request)),
         };
         let (sender, parts) = mpsc::channel(PARTS_AHEAD);
         let budget = Arc::clone(&request.budget);
-        self.peers.data_runtime().spawn(prefetch_select_parts(
+        self.peers.data_runtime().spawn(prefetch_remote_select_responses(
             self.clone(),
             call,
             Arc::clone(&budget),
@@ -185,7 +189,7 @@ impl SeriesSource for RemoteReplica {
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let response = self.blocking_lookup(
+        let response = self.send_lookup_request_blocking(
             to_wire_selector(request),
             &request.budget,
             wire::LookupKind::Series,
@@ -198,7 +202,7 @@ impl SeriesSource for RemoteReplica {
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
         Ok(self
-            .blocking_lookup(
+            .send_lookup_request_blocking(
                 to_wire_selector(request),
                 &request.budget,
                 wire::LookupKind::LabelNames,
@@ -215,7 +219,7 @@ impl SeriesSource for RemoteReplica {
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
         Ok(self
-            .blocking_lookup(
+            .send_lookup_request_blocking(
                 to_wire_selector(request),
                 &request.budget,
                 wire::LookupKind::LabelValues,
@@ -226,7 +230,7 @@ impl SeriesSource for RemoteReplica {
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let response = self.blocking_lookup(
+        let response = self.send_lookup_request_blocking(
             to_wire_selector(request),
             &request.budget,
             wire::LookupKind::Exemplars,
@@ -252,7 +256,7 @@ impl SeriesSource for RemoteReplica {
             ..Default::default()
         };
         let budget = QueryBudget::unlimited();
-        let response = self.blocking_lookup(
+        let response = self.send_lookup_request_blocking(
             selector,
             &budget,
             wire::LookupKind::Metadata,
@@ -270,21 +274,22 @@ impl SeriesSource for RemoteReplica {
     }
 }
 
-/// Forwards the response parts of a remote select to the `parts` channel until the stream ends or
-/// fails, or the receiver is dropped.
-async fn prefetch_select_parts(
+/// Forwards the streamed response messages of a select on a remote replica to the `parts` channel
+/// until the stream ends or fails, or the receiver is dropped.
+async fn prefetch_remote_select_responses(
     replica: RemoteReplica,
     call: wire::SelectRequest,
     budget: Arc<QueryBudget>,
     parts: mpsc::Sender<Result<Bytes, Failure>>,
 ) {
     let read = async {
-        // For hedging, a replica has responded once it has sent its first part or ended the stream.
+        // For request hedging, a replica has responded once it has sent its first message or ended
+        // the stream.
         let start_select = |node| {
             let peers = &replica.peers;
             let call = call.clone();
             async move {
-                let mut stream = peers.start_select(node, call, replica.idle_timeout).await?;
+                let mut stream = peers.start_series_select_rpc(node, call, replica.idle_timeout).await?;
                 let peer = peers.describe_peer(node);
                 let timed_out = || PeerError::Timeout { peer: peer.clone(), after: replica.idle_timeout };
                 let part = tokio::time::timeout(replica.idle_timeout, stream.message())
@@ -294,7 +299,7 @@ async fn prefetch_select_parts(
             }
         };
 
-        let (node, (mut next, mut stream)) = replica.hedged_request(start_select).await?;
+        let (node, (mut next, mut stream)) = replica.send_hedged_request(start_select).await?;
         let peer = replica.peers.describe_peer(node);
         while let Some(part) = next {
             let len = part.series.len() as u64;
@@ -344,7 +349,7 @@ impl SeriesIter for RemoteSeries<'_> {
         loop {
             if !self.part.is_empty() {
                 let mut remaining: &[u8] = &self.part;
-                let is_complete = series::decode_records(&mut remaining, is_continuation, out);
+                let is_complete = series::decode_series_records(&mut remaining, is_continuation, out);
                 let used = self.part.len() - remaining.len();
                 let _ = self.part.split_to(used);
                 self.budget.release_memory(used as u64);
@@ -357,7 +362,7 @@ impl SeriesIter for RemoteSeries<'_> {
             if self.is_finished {
                 return Ok(false);
             }
-            self.budget.check_may_continue()?;
+            self.budget.check_cancellation_and_limits()?;
             match self.parts.blocking_recv() {
                 Some(Ok(part)) => self.part = part,
                 Some(Err(failure)) => {
@@ -391,7 +396,7 @@ impl Drop for RemoteSeries<'_> {
 fn to_wire_selector(request: &SelectRequest) -> wire::Selector {
     let matchers = request.matchers.iter().map(|matcher| wire::Matcher {
         name: matcher.name().to_owned(),
-        op: match matcher.op() {
+        op: match matcher.match_op() {
             MatchOp::Equal => 0,
             MatchOp::NotEqual => 1,
             MatchOp::Regex => 2,
@@ -434,7 +439,7 @@ pub(crate) fn from_wire_selector(
     let limits =
         QueryLimits { is_rule: selector.is_rule, ..QueryLimits::from_memory_limit(selector.memory_limit) };
     Ok(SelectRequest {
-        budget: service.read_budget(&tenant, limits),
+        budget: service.query_budget_for_peer_read(&tenant, limits),
         tenant,
         matchers,
         range: TimeRange { after: selector.after, until: selector.until },

@@ -53,7 +53,7 @@ impl Secret {
     /// The minimum length of a secret in bytes.
     pub const MIN_LEN: usize = 16;
 
-    fn from_parts(keys: Vec<Key>, file: Option<PathBuf>, loaded_stamp: Option<FileStamp>) -> Self {
+    fn from_keys_and_file(keys: Vec<Key>, file: Option<PathBuf>, loaded_stamp: Option<FileStamp>) -> Self {
         Self(Arc::new(SecretState {
             keys: ArcSwap::from_pointee(keys),
             file,
@@ -64,14 +64,14 @@ impl Secret {
     /// Parses one secret, or two separated by an empty line. Surrounding whitespace, such as a
     /// file's final newline, is ignored. Fails if a secret is too short.
     pub fn new(text: &[u8]) -> Result<Self, SetupError> {
-        Ok(Self::from_parts(parse_secrets(text, "cluster secret")?, None, None))
+        Ok(Self::from_keys_and_file(parse_secrets(text, "cluster secret")?, None, None))
     }
 
     /// Loads the secret from `file`. [`Secret::reload_if_changed`] picks up later changes.
     pub fn from_file(file: PathBuf) -> Result<Self, SetupError> {
         let stamp = FileStamp::from_path(&file)?;
         let keys = read_secret_file(&file)?;
-        Ok(Self::from_parts(keys, Some(file), Some(stamp)))
+        Ok(Self::from_keys_and_file(keys, Some(file), Some(stamp)))
     }
 
     /// Loads the secret from `file`. If the file does not exist, first creates it with a random
@@ -106,7 +106,7 @@ impl Secret {
     /// Returns an empty secret, with which the handshake does not authenticate peers. Meant for
     /// nodes that listen only on loopback.
     pub fn unauthenticated() -> Self {
-        Self::from_parts(vec![Key::new(b"")], None, None)
+        Self::from_keys_and_file(vec![Key::new(b"")], None, None)
     }
 
     /// Reloads the secret file if it has changed, and returns whether it had. On an error the
@@ -133,7 +133,7 @@ impl Secret {
     }
 
     /// Whether the secret with this id is still valid.
-    pub(crate) fn is_still_valid(&self, id: &SecretId) -> bool {
+    pub(crate) fn is_secret_id_valid(&self, id: &SecretId) -> bool {
         self.0.keys.load().iter().any(|key| key.id == *id)
     }
 }
@@ -230,7 +230,7 @@ mod tests {
 
         std::fs::write(&file, "a secret of 16+ bytes").unwrap();
         assert!(
-            secret.reload_if_changed().unwrap() && !shared.is_still_valid(&first),
+            secret.reload_if_changed().unwrap() && !shared.is_secret_id_valid(&first),
             "clones see the reloaded secret"
         );
 

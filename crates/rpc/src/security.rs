@@ -114,7 +114,7 @@ impl Tls {
         Ok(true)
     }
 
-    pub(crate) fn current_configs(&self) -> Arc<LoadedTls> {
+    pub(crate) fn current_tls_configs(&self) -> Arc<LoadedTls> {
         self.current.load_full()
     }
 

@@ -55,7 +55,7 @@ struct PendingHandshakes(VecDeque<(IpAddr, AbortHandle)>);
 impl PendingHandshakes {
     /// If `MAX_PENDING_HANDSHAKES` is reached, aborts the oldest handshake of the IP address that
     /// has the most pending handshakes. Returns whether a handshake was aborted.
-    fn evict_if_full(&mut self) -> bool {
+    fn abort_handshake_if_at_limit(&mut self) -> bool {
         self.0.retain(|(_, handshake)| !handshake.is_finished());
         if self.0.len() < MAX_PENDING_HANDSHAKES {
             return false;
@@ -204,7 +204,7 @@ async fn accept_connections(listener: TcpListener, server: Arc<ServerState>) {
             }
         };
 
-        if handshakes.evict_if_full() {
+        if handshakes.abort_handshake_if_at_limit() {
             server.metrics.count_rejection("crowded");
         }
 
@@ -219,10 +219,10 @@ async fn accept_connections(listener: TcpListener, server: Arc<ServerState>) {
                 tokio::time::timeout(server.config.handshake_timeout, server.authenticate_connection(stream))
                     .await;
             match result {
-                Ok(Ok((stream, peer))) => server.clone().spawn_connection(stream, peer),
+                Ok(Ok((stream, peer))) => server.clone().spawn_peer_connection_task(stream, peer),
                 Ok(Err((kind, reason))) => {
                     server.metrics.count_rejection(kind);
-                    server.log_rejection(from, &reason);
+                    server.log_rejected_connection(from, &reason);
                 }
                 Err(_) => {
                     server.metrics.count_rejection("timeout");
@@ -237,7 +237,7 @@ async fn accept_connections(listener: TcpListener, server: Arc<ServerState>) {
 impl ServerState {
     /// Logs a rejected connection unless one was logged recently. The next log line reports how
     /// many were suppressed.
-    fn log_rejection(&self, from: SocketAddr, reason: &str) {
+    fn log_rejected_connection(&self, from: SocketAddr, reason: &str) {
         let mut rejection_log = self.rejection_log.lock();
         if rejection_log.last_logged_at.is_some_and(|at| at.elapsed() < REJECTION_LOG_INTERVAL) {
             rejection_log.suppressed += 1;
@@ -260,7 +260,7 @@ impl ServerState {
         let mut stream: Stream = match &self.security.tls {
             None => Box::new(stream),
             Some(tls) => {
-                let acceptor = TlsAcceptor::from(Arc::clone(&tls.current_configs().server));
+                let acceptor = TlsAcceptor::from(Arc::clone(&tls.current_tls_configs().server));
                 let stream = acceptor.accept(stream).await.map_err(|error| ("tls", error.to_string()))?;
                 tls.verify_client_name(stream.get_ref().1.peer_certificates())
                     .map_err(|reason| ("certificate", reason))?;
@@ -280,18 +280,18 @@ impl ServerState {
     async fn wait_until_unauthorized(&self, node: NodeId, secret: SecretId) -> String {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
-            if !self.security.secret.is_still_valid(&secret) {
+            if !self.security.secret.is_secret_id_valid(&secret) {
                 return "the secret that it was opened with is no longer valid".to_owned();
             }
-            if let Err(failure) = self.service.check_admission(node, AdmissionKind::Raft) {
+            if let Err(failure) = self.service.authorize_peer_call(node, AdmissionKind::Raft) {
                 return failure.message;
             }
         }
     }
 
-    /// Serves the connection on the runtime of its lane until it ends or loses its authorization,
-    /// or the port is closed.
-    fn spawn_connection(self: Arc<Self>, stream: Stream, (peer, lane, secret): AcceptedPeer) {
+    /// Serves the peer connection on the runtime for its class of traffic (its lane) until it ends
+    /// or loses its authorization, or the port is closed.
+    fn spawn_peer_connection_task(self: Arc<Self>, stream: Stream, (peer, lane, secret): AcceptedPeer) {
         let runtime = match lane {
             Lane::Control => self.runtimes.raft.clone(),
             Lane::Data | Lane::Request => self.runtimes.data.clone(),

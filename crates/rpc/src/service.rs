@@ -56,7 +56,7 @@ pub trait PeerService: Send + Sync + 'static {
     /// Checks whether the node `from` may make calls of this kind. Must be fast: it runs before
     /// every call except [`PeerService::handle_meta_request`], and once a second for each
     /// connection, which is closed if [`AdmissionKind::Raft`] is denied.
-    fn check_admission(&self, from: NodeId, kind: AdmissionKind) -> Result<(), Failure>;
+    fn authorize_peer_call(&self, from: NodeId, kind: AdmissionKind) -> Result<(), Failure>;
 
     /// Returns the human-readable name of the node `from`, for logs.
     fn node_name(&self, from: NodeId) -> String {
@@ -83,7 +83,7 @@ pub trait PeerService: Send + Sync + 'static {
 
     /// Returns, for each shard, the log index that a replica must have applied to see all writes
     /// acknowledged so far.
-    fn read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>>;
+    fn raft_read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>>;
 
     /// Returns this node's replica of `shard` once it meets `requirement`.
     fn wait_for_replica(
@@ -93,21 +93,25 @@ pub trait PeerService: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>>;
 
     /// Returns the budget for reading series or labels on behalf of another node's query.
-    fn read_budget(&self, _tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
+    fn query_budget_for_peer_read(&self, _tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
         QueryBudget::new(limits.memory_bytes)
     }
 
     /// Evaluates a query plan fragment, which carries its own deadline, and returns the partial
     /// result. The fragment and the result are opaque to this crate.
-    fn evaluate_fragment(&self, from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    fn evaluate_query_fragment(
+        &self,
+        from: NodeId,
+        fragment: Bytes,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
     /// Handles a cluster management request (joining, status, settings, commands for the meta
     /// group). The body is opaque to this crate.
     fn handle_meta_request(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
-    /// Returns the parts of the snapshot that the opaque `descriptor` identifies. The descriptor
-    /// also lists the data that the caller kept from an interrupted transfer, which need not be
-    /// sent again.
+    /// Returns the stream of the Raft snapshot that the opaque `descriptor` identifies. The
+    /// descriptor also lists the data that the caller kept from an interrupted transfer, which need
+    /// not be sent again.
     fn open_snapshot(&self, from: NodeId, descriptor: Bytes)
     -> BoxFuture<'_, Result<SnapshotParts, Failure>>;
 }

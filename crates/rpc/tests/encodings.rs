@@ -77,8 +77,8 @@ fn arb_histogram() -> impl Strategy<Value = Arc<Histogram>> {
         )
 }
 
-/// One series of a batch: its ref if known, labels, key, floats with start timestamps, histograms,
-/// and whether it is untracked.
+/// One series of a write batch: its ref if known, labels, placement key, floats with start
+/// timestamps, histograms, and whether it is excluded from staleness tracking.
 type BatchSeries = (Option<u64>, Labels, u64, Vec<(i64, f64, i64)>, Vec<(i64, Arc<Histogram>)>, bool);
 
 fn arb_batch_series() -> impl Strategy<Value = BatchSeries> {
@@ -203,8 +203,8 @@ proptest! {
     fn decoding_garbage_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         let _ = batch::decode(&bytes);
         let _ = report::decode(&bytes);
-        let _ = series::decode_records(&mut &*bytes, false, &mut SeriesData::default());
-        let _ = series::decode_records(&mut &*bytes, true, &mut SeriesData::default());
+        let _ = series::decode_series_records(&mut &*bytes, false, &mut SeriesData::default());
+        let _ = series::decode_series_records(&mut &*bytes, true, &mut SeriesData::default());
         if let Some(first) = bytes.first_mut() {
             *first = 1;
         }
@@ -243,7 +243,7 @@ exceeded_limit: (refs.len() % 2 == 1).then(|| "max_series".to_owned()),
     }
 
     #[test]
-    fn series_round_trip_in_any_number_of_parts(
+    fn series_round_trip_in_any_number_of_response_messages(
         inputs in prop::collection::vec((arb_labels(), prop::collection::vec((any::<i64>(), arb_float(), any::<i64>()), 0..30), any::<bool>(), arb_histogram()), 1..5),
         long_series_len in 0..20_000_usize,
     ) {
@@ -280,7 +280,7 @@ exceeded_limit: (refs.len() % 2 == 1).then(|| "max_series".to_owned()),
             let mut from = Some(0);
             while let Some(start) = from {
                 let mut part = Vec::new();
-                from = series::encode_record(data, start, &mut part);
+                from = series::encode_series_record(data, start, &mut part);
                 parts.push(part);
             }
         }
@@ -291,7 +291,7 @@ exceeded_limit: (refs.len() % 2 == 1).then(|| "max_series".to_owned()),
             let mut is_continuation = false;
             loop {
                 let mut part: &[u8] = parts.next().unwrap();
-                let is_complete = series::decode_records(&mut part, is_continuation, &mut decoded).unwrap();
+                let is_complete = series::decode_series_records(&mut part, is_continuation, &mut decoded).unwrap();
                 prop_assert!(part.is_empty());
                 if is_complete {
                     break;

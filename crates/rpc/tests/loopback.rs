@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common::{
-    EchoService, LARGE_RESPONSE_BYTES, Node, SNAPSHOT_PARTS, plaintext_security, source_with_series,
+    EchoService, LARGE_RESPONSE_BYTES, Node, SNAPSHOT_PARTS, build_in_memory_test_series, plaintext_security,
     start_node_pair,
 };
 use model::seam::{
@@ -60,8 +60,12 @@ async fn every_kind_of_call_gets_its_response() {
     assert_eq!(indexes[1], Err(ReadRejection::NotLeader(None)));
     assert_eq!(indexes[2], Err(ReadRejection::Failed(Failure::internal("no such shard"))));
 
-    assert_eq!(a.peers.evaluate_fragment(b.id(), Bytes::from_static(b"abc"), TIMEOUT).await.unwrap(), b"cba");
-    let large = a.peers.evaluate_fragment(b.id(), Bytes::from_static(b"large"), TIMEOUT).await.unwrap();
+    assert_eq!(
+        a.peers.evaluate_query_fragment_on_node(b.id(), Bytes::from_static(b"abc"), TIMEOUT).await.unwrap(),
+        b"cba"
+    );
+    let large =
+        a.peers.evaluate_query_fragment_on_node(b.id(), Bytes::from_static(b"large"), TIMEOUT).await.unwrap();
     assert!(
         large.len() == LARGE_RESPONSE_BYTES
             && large.iter().enumerate().all(|(index, byte)| *byte == index as u8)
@@ -83,17 +87,17 @@ async fn snapshot_arrives_complete_or_reports_a_failure() {
     let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
     let mut complete = a.peers.fetch_snapshot(b.id(), Bytes::from_static(b"whole"), TIMEOUT).await.unwrap();
     for number in 0..SNAPSHOT_PARTS {
-        let bytes = complete.next_part().await.unwrap().unwrap();
+        let bytes = complete.receive_next_snapshot_chunk().await.unwrap().unwrap();
         assert_eq!((bytes.len(), bytes[0]), (common::SNAPSHOT_PART_BYTES, number as u8));
     }
-    assert_eq!(complete.next_part().await.unwrap(), None);
+    assert_eq!(complete.receive_next_snapshot_chunk().await.unwrap(), None);
 
     let mut corrupt = a.peers.fetch_snapshot(b.id(), Bytes::from_static(b"damaged"), TIMEOUT).await.unwrap();
     for _ in 0..3 {
-        assert!(corrupt.next_part().await.unwrap().is_some());
+        assert!(corrupt.receive_next_snapshot_chunk().await.unwrap().is_some());
     }
     assert!(
-        matches!(corrupt.next_part().await, Err(PeerError::Failed(failure)) if failure.code == Code::Corrupt)
+        matches!(corrupt.receive_next_snapshot_chunk().await, Err(PeerError::Failed(failure)) if failure.code == Code::Corrupt)
     );
 }
 
@@ -119,7 +123,7 @@ fn read_all_series(source: &dyn SeriesSource, budget: &Arc<QueryBudget>) -> Vec<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_remote_replica_reads_like_a_local_one() {
-    let local = Arc::new(source_with_series(3000));
+    let local = Arc::new(build_in_memory_test_series(3000));
     let (a, b) = start_node_pair(
         plaintext_security(),
         EchoService { series: Some(Arc::clone(&local)), ..EchoService::default() },
@@ -170,12 +174,13 @@ async fn a_remote_replica_reads_like_a_local_one() {
         );
         assert!(remote.metadata(&TenantId::anonymous(), None).unwrap().is_empty());
 
-        // Read only the first series. Dropping the iterator releases the remaining parts.
+        // Read only the first series. Dropping the iterator releases the rest of the streamed
+        // response.
         let mut iter = remote.select(&request).unwrap();
         assert!(iter.next_series(&mut SeriesData::default()).unwrap());
         drop(iter);
 
-        // Exceeding a small budget fails the query but keeps the connection open.
+        // Exceeding a small memory budget fails the query but keeps the connection open.
         let small = QueryBudget::new(1000);
         let mut iter = remote.select(&select_all_hosts_request(&small)).unwrap();
         let failure = iter.next_series(&mut SeriesData::default()).unwrap_err();
@@ -208,8 +213,9 @@ async fn dropping_a_fragment_call_cancels_it_on_the_server() {
     let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
     let peers = Arc::clone(&a.peers);
     let to = b.id();
-    let call =
-        tokio::spawn(async move { peers.evaluate_fragment(to, Bytes::from_static(b"sleep"), TIMEOUT).await });
+    let call = tokio::spawn(async move {
+        peers.evaluate_query_fragment_on_node(to, Bytes::from_static(b"sleep"), TIMEOUT).await
+    });
     wait_until(|| b.service.started_fragments.load(Ordering::SeqCst) == 1).await;
     call.abort();
     wait_until(|| b.service.cancelled_fragments.load(Ordering::SeqCst) == 1).await;
@@ -356,8 +362,8 @@ async fn timed_control_calls_do_not_wait_behind_a_full_data_lane() {
 
     println!("slowest of 200 control calls beside {sent} MiB of data: {max_latency:?}");
     assert!(sent >= 64, "the data lane was full");
-    // 64 MiB were queued on the data lane throughout, so a control call that shared that lane would
-    // have waited for all of those bytes.
+    // 64 MiB were queued on the data connection throughout, so a control call that shared that
+    // connection would have waited for all of those bytes.
     assert!(max_latency < Duration::from_millis(500), "a control call took {max_latency:?}");
 }
 
@@ -376,13 +382,14 @@ async fn removed_node_is_rejected_on_every_call_and_its_connections_close() {
     assert_eq!(written.map(|_| ()), Err(PeerError::Failed(rejection.clone())));
     let read = a.peers.request_read_indexes(b.id(), &[ShardId(1)], TIMEOUT).await;
     assert_eq!(read, Err(PeerError::Failed(rejection.clone())));
-    let fragment = a.peers.evaluate_fragment(b.id(), Bytes::from_static(b"abc"), TIMEOUT).await;
+    let fragment = a.peers.evaluate_query_fragment_on_node(b.id(), Bytes::from_static(b"abc"), TIMEOUT).await;
     assert_eq!(fragment, Err(PeerError::Failed(rejection.clone())));
     let snapshot = a.peers.fetch_snapshot(b.id(), Bytes::from_static(b"whole"), TIMEOUT).await;
     assert_eq!(snapshot.map(|_| ()), Err(PeerError::Failed(rejection)));
     assert_eq!(b.service.raft_messages.load(Ordering::SeqCst), calls, "no Raft message reached the service");
 
-    // The removed node may still send meta requests, so that it can learn why it is rejected.
+    // The removed node may still send requests to the meta group, so that it can learn why it is
+    // rejected.
     assert_eq!(
         a.peers.send_meta_request(b.id(), Bytes::from_static(b"status"), TIMEOUT).await.unwrap(),
         "1 status"
@@ -409,7 +416,8 @@ async fn timed_idle_connections_do_not_lock_out_peers() {
     }
     let started = Instant::now();
     wait_until_reachable(&a, b.id()).await;
-    // Without eviction, the idle connections would each take two seconds to time out, 64 at a time.
+    // If the server did not evict idle connections, each would take two seconds to time out, 64 at
+    // a time.
     assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
 }
 

@@ -37,7 +37,7 @@ use model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher, TenantId};
 use promql::ParseOptions;
 
 pub(crate) use self::evaluate::AggregationCache;
-pub use self::expiry::retention_warnings;
+pub use self::expiry::warnings_for_rules_reading_expired_inputs;
 use crate::{Defaults, Group, GroupSpec, RuleFile, RuleSpec};
 
 const MINUTE: i64 = 60_000;
@@ -98,12 +98,12 @@ impl AggregationOutput {
         Self::ALL[self as usize].1
     }
 
-    fn is_total(self) -> bool {
+    fn is_running_total(self) -> bool {
         matches!(self, Self::Total | Self::TotalPrometheus)
     }
 
-    fn counts_increases(self) -> bool {
-        self.is_total() || matches!(self, Self::Increase | Self::IncreasePrometheus)
+    fn sums_counter_increases(self) -> bool {
+        self.is_running_total() || matches!(self, Self::Increase | Self::IncreasePrometheus)
     }
 
     fn requires_float_samples(self) -> bool {
@@ -153,8 +153,9 @@ pub struct Aggregation {
     pub max_initial_value: f64,
     /// The retention of the input series; 0 leaves their retention unchanged.
     pub keep_input_for: i64,
-    /// The [IDs](Aggregation::output_settings_hash) of the other configured aggregations with the
-    /// same output name suffix. They are never treated as earlier versions of this aggregation.
+    /// The [IDs](Aggregation::output_settings_hash) of the other configured aggregations whose
+    /// output metric names have the same suffix. They are never mistaken for this aggregation with
+    /// earlier settings.
     pub siblings: Vec<String>,
     /// The output name suffixes and IDs of the aggregations whose outputs this one reads.
     pub upstream: Vec<(String, String)>,
@@ -164,14 +165,14 @@ fn hex_hash(text: &str) -> String {
     format!("{:032x}", Labels::empty().with_label("text", text).hash128())
 }
 
-fn matches_all(matchers: &[Matcher], labels: &Labels) -> bool {
+fn labels_match_all_matchers(matchers: &[Matcher], labels: &Labels) -> bool {
     matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
 }
 
 /// Returns `false` if no series can match both selectors.
 fn selectors_may_overlap(a: &[Matcher], b: &[Matcher]) -> bool {
     let excludes = |exact: &[Matcher], others: &[Matcher]| {
-        exact.iter().filter(|matcher| matcher.op() == MatchOp::Equal).any(|exact| {
+        exact.iter().filter(|matcher| matcher.match_op() == MatchOp::Equal).any(|exact| {
             others.iter().any(|other| other.name() == exact.name() && !other.matches(exact.value()))
         })
     };
@@ -180,7 +181,7 @@ fn selectors_may_overlap(a: &[Matcher], b: &[Matcher]) -> bool {
 
 /// Returns the metric name that a selector matches by equality, if any.
 fn exact_metric_name(matchers: &[Matcher]) -> Option<&str> {
-    let is_exact = |matcher: &&Matcher| matcher.name() == METRIC_NAME && matcher.op() == MatchOp::Equal;
+    let is_exact = |matcher: &&Matcher| matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal;
     matchers.iter().find(is_exact).map(Matcher::value)
 }
 
@@ -210,7 +211,7 @@ fn apply_relabeling(rules: &[RelabelRule], labels: Labels) -> Option<Labels> {
 impl Aggregation {
     /// Returns the text that follows the input's metric name in output names, such as
     /// `:1m_without_instance_pod`.
-    pub fn name_suffix(&self) -> String {
+    pub fn output_metric_name_suffix(&self) -> String {
         let part = |word: &str, names: &[String]| {
             if names.is_empty() { String::new() } else { format!("_{word}_{}", names.join("_")) }
         };
@@ -230,7 +231,7 @@ impl Aggregation {
         hex_hash(
             &serde_json::json!([
                 selectors,
-                self.name_suffix(),
+                self.output_metric_name_suffix(),
                 hex_hash(&self.encode_relabeling().to_string()),
                 outputs,
                 self.quantiles,
@@ -244,7 +245,7 @@ impl Aggregation {
     /// Returns this aggregation's contribution to [`Group::content_digest`], in the form that
     /// earlier Isobar versions compute. Nodes compare the other settings by
     /// [`Self::output_settings_hash`].
-    pub(crate) fn content_digest_text(&self) -> String {
+    pub(crate) fn settings_text_for_group_digest(&self) -> String {
         const EARLIER_DEFAULT_SETTLE: i64 = 15 * MINUTE;
         let settle = if self.is_settle_set { self.settle } else { EARLIER_DEFAULT_SETTLE };
         format!("{settle} {}", self.staleness_interval)
@@ -255,16 +256,16 @@ impl Aggregation {
         self.selectors.iter().map(|(_, matchers)| exclude_aggregation_outputs(matchers)).collect()
     }
 
-    fn has_total_outputs(&self) -> bool {
-        self.outputs.iter().any(|output| output.is_total())
+    fn has_running_total_outputs(&self) -> bool {
+        self.outputs.iter().any(|output| output.is_running_total())
     }
 
     fn total_idle_timeout_ms(&self) -> i64 {
         TOTAL_IDLE_TIMEOUT.max(self.interval)
     }
 
-    /// Returns how far before a time range its input samples are read, in ms: far enough to detect
-    /// the `total` outputs that go idle within the range.
+    /// Returns how far before a time range the aggregation's input samples are read, in ms: far
+    /// enough to detect the `total` output series whose inputs stop within the range.
     fn lookback_ms(&self) -> i64 {
         self.total_idle_timeout_ms() + self.interval
     }
@@ -284,31 +285,31 @@ impl Aggregation {
     }
 
     /// Returns whether one of the selectors names an output of `other`.
-    pub fn reads_output_of(&self, other: &Self) -> bool {
+    pub fn reads_output_of_aggregation(&self, other: &Self) -> bool {
         let is_output = |name: &str| {
-            other
-                .outputs
-                .iter()
-                .any(|output| name.ends_with(&format!("{}_{}", other.name_suffix(), output.name())))
+            other.outputs.iter().any(|output| {
+                name.ends_with(&format!("{}_{}", other.output_metric_name_suffix(), output.name()))
+            })
         };
         self.selectors.iter().filter_map(|(_, matchers)| exact_metric_name(matchers)).any(is_output)
     }
 
     /// Returns the labels of an input series that its outputs keep, or `None` if relabeling drops
     /// the series.
-    fn group_labels(&self, labels: &Labels) -> Option<Labels> {
+    fn grouping_labels_of_input(&self, labels: &Labels) -> Option<Labels> {
         let is_kept = |name: &str| self.keeps_label(name);
         if self.drop_input_labels.is_empty() && self.input_relabeling.is_empty() {
-            return Some(labels.filter_by_name(is_kept));
+            return Some(labels.filter_labels_by_name(is_kept));
         }
         let labels =
-            labels.filter_by_name(|name| self.drop_input_labels.iter().all(|dropped| dropped != name));
-        Some(apply_relabeling(&self.input_relabeling, labels)?.filter_by_name(is_kept))
+            labels.filter_labels_by_name(|name| self.drop_input_labels.iter().all(|dropped| dropped != name));
+        Some(apply_relabeling(&self.input_relabeling, labels)?.filter_labels_by_name(is_kept))
     }
 
-    /// Returns the labels of one output series of a group, or `None` if relabeling drops it.
+    /// Returns the labels of the series that the aggregation function `output` produces for the
+    /// grouping labels `group`, or `None` if relabeling drops it.
     fn output_labels(&self, group: &Labels, output: AggregationOutput) -> Option<Labels> {
-        let name = format!("{}{}_{}", group.metric_name(), self.name_suffix(), output.name());
+        let name = format!("{}{}_{}", group.metric_name(), self.output_metric_name_suffix(), output.name());
         apply_relabeling(&self.output_relabeling, group.with_label(METRIC_NAME, &name))
     }
 
@@ -321,7 +322,7 @@ impl Aggregation {
             let outputs = self
                 .outputs
                 .iter()
-                .filter_map(|output| self.output_labels(&self.group_labels(&input)?, *output));
+                .filter_map(|output| self.output_labels(&self.grouping_labels_of_input(&input)?, *output));
             outputs.into_iter().any(|output| output.metric_name() == input.metric_name())
         })
     }
@@ -332,7 +333,7 @@ impl Aggregation {
         let mut rule = RuleSpec::default();
         let mut spec = GroupSpec::default();
         let outputs: Vec<&str> = self.outputs.iter().map(|output| output.name()).collect();
-        rule.record = format!("*{}_{}", self.name_suffix(), outputs.join("|"));
+        rule.record = format!("*{}_{}", self.output_metric_name_suffix(), outputs.join("|"));
         rule.expr = self.selectors.iter().map(|(text, _)| text.as_str()).collect::<Vec<_>>().join("\nor ");
         (spec.name, spec.rules) = (self.name.clone(), vec![rule]);
 

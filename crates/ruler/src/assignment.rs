@@ -36,8 +36,8 @@ pub(crate) struct Progress {
     pub(crate) node: u64,
     /// The incarnation of the node that claimed the evaluation.
     pub(crate) incarnation: u64,
-    /// Whether the claimed evaluation is recorded as complete. A claim of a later evaluation time
-    /// also implies that it is complete.
+    /// Whether the rule group's evaluation at `eval_time` is recorded as complete. It also counts
+    /// as complete once a node has claimed a later evaluation time.
     pub(crate) is_done: bool,
 }
 
@@ -67,7 +67,7 @@ impl Progress {
 }
 
 /// Returns the key of a group's [`Progress`] in the coordination store.
-pub(crate) fn progress_key(group: u128) -> String {
+pub(crate) fn rule_group_progress_key(group: u128) -> String {
     format!("slot/{group:032x}")
 }
 
@@ -79,7 +79,9 @@ pub(crate) struct RulerMembership {
 }
 
 impl RulerMembership {
-    pub(crate) fn read_from_store(coordination: &dyn CoordinationStore) -> Result<Self, Failure> {
+    pub(crate) fn read_from_coordination_store(
+        coordination: &dyn CoordinationStore,
+    ) -> Result<Self, Failure> {
         let mut groups_by_node = BTreeMap::new();
         for (key, value) in coordination.list_prefix(NODE_GROUPS_PREFIX)? {
             let node =
@@ -99,7 +101,7 @@ impl RulerMembership {
     pub(crate) fn group_owner(&self, group: u128) -> Option<&Peer> {
         self.peers
             .iter()
-            .filter(|peer| self.node_has_group(peer.node, group))
+            .filter(|peer| self.node_has_loaded_rule_group(peer.node, group))
             .max_by_key(|peer| rendezvous_weight(group, peer.node))
     }
 
@@ -109,12 +111,12 @@ impl RulerMembership {
             .is_some_and(|peer| (peer.node, peer.incarnation) == (candidate.node, candidate.incarnation))
     }
 
-    fn node_has_group(&self, node: u64, group: u128) -> bool {
+    fn node_has_loaded_rule_group(&self, node: u64, group: u128) -> bool {
         self.groups_by_node.get(&node).is_some_and(|groups| groups.contains(&(group as u64)))
     }
 
     /// Returns whether some live node has loaded `group`.
-    pub(crate) fn has_owner(&self, group: u128) -> bool {
+    pub(crate) fn rule_group_has_owner(&self, group: u128) -> bool {
         self.group_owner(group).is_some()
     }
 
@@ -125,7 +127,7 @@ impl RulerMembership {
 
     /// Returns the time since which the longest-running node has been live, in ms. No live node has
     /// observed the cluster before that time.
-    pub(crate) fn earliest_live_since(&self) -> i64 {
+    pub(crate) fn oldest_node_live_since_ms(&self) -> i64 {
         self.peers.iter().map(|peer| peer.live_since).min().unwrap_or(i64::MAX)
     }
 }
@@ -172,7 +174,7 @@ mod tests {
 
         assert!(counts.iter().all(|count| (900..1100).contains(count)), "{counts:?}");
         assert_eq!(three.group_owner(3000), None);
-        assert_eq!(three.earliest_live_since(), 98);
+        assert_eq!(three.oldest_node_live_since_ms(), 98);
     }
 
     #[test]

@@ -28,10 +28,10 @@ struct Input<'r> {
 
 impl<'r> Input<'r> {
     fn exact_metric_name(&self) -> Option<&'r str> {
-        self.name.filter(|matcher| matcher.op() == MatchOp::Equal).map(Matcher::value)
+        self.name.filter(|matcher| matcher.match_op() == MatchOp::Equal).map(Matcher::value)
     }
 
-    fn may_match_output(&self, (name, alertname): Output<'_>) -> bool {
+    fn may_match_rule_output(&self, (name, alertname): Output<'_>) -> bool {
         self.name.is_none_or(|matcher| matcher.matches(name))
             && self.alertname.zip(alertname).is_none_or(|(matcher, value)| matcher.matches(value))
     }
@@ -56,14 +56,14 @@ pub(crate) fn plan_concurrent_batches(rules: &[Rule]) -> Vec<Batch> {
                 None => written.values().collect(),
             };
             let sources =
-                candidates.into_iter().flatten().filter(|(output, _)| input.may_match_output(*output));
+                candidates.into_iter().flatten().filter(|(output, _)| input.may_match_rule_output(*output));
             batch = sources.fold(batch, |batch, (_, source)| batch.max(source + 1));
         }
 
         for output in &outputs {
             let readers = [Some(output.0), None].into_iter().filter_map(|name| read.get(&name)).flatten();
             let readers = readers
-                .filter(|(input, _)| input.may_match_output(*output))
+                .filter(|(input, _)| input.may_match_rule_output(*output))
                 .map(|(_, batch_index)| *batch_index);
             let writers = written.get(output.0).into_iter().flatten();
             let writers = writers.filter(|(other, _)| other == output).map(|(_, batch_index)| *batch_index);
@@ -83,10 +83,10 @@ pub(crate) fn plan_concurrent_batches(rules: &[Rule]) -> Vec<Batch> {
 }
 
 /// Returns whether `reader` may select a series that `writer` writes.
-pub(crate) fn may_read_output(reader: &Rule, writer: &Rule) -> bool {
+pub(crate) fn may_read_output_of_rule(reader: &Rule, writer: &Rule) -> bool {
     rule_inputs(reader)
         .iter()
-        .any(|input| rule_outputs(writer).into_iter().any(|output| input.may_match_output(output)))
+        .any(|input| rule_outputs(writer).into_iter().any(|output| input.may_match_rule_output(output)))
 }
 
 fn rule_outputs(rule: &Rule) -> Vec<Output<'_>> {
@@ -120,7 +120,7 @@ mod tests {
     use crate::{Defaults, Group};
 
     #[track_caller]
-    fn assert_batches(rules: &[&str], expected: &[&[usize]]) {
+    fn assert_concurrent_rule_batches(rules: &[&str], expected: &[&[usize]]) {
         let rules: Vec<String> = rules.iter().map(|rule| format!("  - {{{rule}}}\n")).collect();
         let text = format!("groups:\n- name: g\n  rules:\n{}", rules.concat());
         let options = ParseOptions { experimental_functions: true, ..ParseOptions::default() };
@@ -131,8 +131,8 @@ mod tests {
 
     #[test]
     fn a_rule_waits_for_the_earlier_rules_that_it_reads() {
-        assert_batches(&["record: a, expr: up", "record: b, expr: up"], &[&[0, 1]]);
-        assert_batches(
+        assert_concurrent_rule_batches(&["record: a, expr: up", "record: b, expr: up"], &[&[0, 1]]);
+        assert_concurrent_rule_batches(
             &[
                 "record: a, expr: up",
                 "record: b, expr: a * 2",
@@ -141,31 +141,40 @@ mod tests {
             ],
             &[&[0, 3], &[1], &[2]],
         );
-        assert_batches(
+        assert_concurrent_rule_batches(
             &["alert: A, expr: up", "record: n, expr: 'count(ALERTS{alertname=\"A\"})'"],
             &[&[0], &[1]],
         );
-        assert_batches(
+        assert_concurrent_rule_batches(
             &["alert: A, expr: up", "record: n, expr: 'count(ALERTS{alertname=\"B\"})'"],
             &[&[0, 1]],
         );
-        assert_batches(&["record: a, expr: up", "record: b, expr: '{job=\"x\"}'"], &[&[0], &[1]]);
-        assert_batches(&["record: a, expr: up", "record: b, expr: '{__name__=~\"a|c\"}'"], &[&[0], &[1]]);
-        assert_batches(&["record: target_info, expr: up", "record: b, expr: 'info(up)'"], &[&[0], &[1]]);
+        assert_concurrent_rule_batches(
+            &["record: a, expr: up", "record: b, expr: '{job=\"x\"}'"],
+            &[&[0], &[1]],
+        );
+        assert_concurrent_rule_batches(
+            &["record: a, expr: up", "record: b, expr: '{__name__=~\"a|c\"}'"],
+            &[&[0], &[1]],
+        );
+        assert_concurrent_rule_batches(
+            &["record: target_info, expr: up", "record: b, expr: 'info(up)'"],
+            &[&[0], &[1]],
+        );
     }
 
     #[test]
     fn rule_never_runs_before_an_earlier_reader_or_writer_of_its_output() {
-        assert_batches(&["record: b, expr: a", "record: a, expr: up"], &[&[0, 1]]);
-        assert_batches(
+        assert_concurrent_rule_batches(&["record: b, expr: a", "record: a, expr: up"], &[&[0, 1]]);
+        assert_concurrent_rule_batches(
             &["record: a, expr: up", "record: b, expr: a - c", "record: c, expr: up"],
             &[&[0], &[1, 2]],
         );
-        assert_batches(
+        assert_concurrent_rule_batches(
             &["record: a, expr: up", "record: b, expr: a", "record: b, expr: up"],
             &[&[0], &[1, 2]],
         );
-        assert_batches(
+        assert_concurrent_rule_batches(
             &["record: a, expr: up", "record: b, expr: a + count(ALERTS)", "alert: A, expr: up"],
             &[&[0], &[1, 2]],
         );
@@ -176,7 +185,10 @@ mod tests {
         for texts in ["labels", "annotations"] {
             let alert = |text: &str| format!("alert: A, expr: up, {texts}: {{x: '{text}'}}");
             let check_between_records = |alert: &str, expected: &[&[usize]]| {
-                assert_batches(&["record: a, expr: up", alert, "record: b, expr: up"], expected);
+                assert_concurrent_rule_batches(
+                    &["record: a, expr: up", alert, "record: b, expr: up"],
+                    expected,
+                );
             };
             check_between_records(&alert(r#"{{ "a" | query | len }}"#), &[&[0], &[1, 2]]);
             check_between_records(&alert("a slow query of {{ $labels.job | urlquery }}"), &[&[0, 1, 2]]);

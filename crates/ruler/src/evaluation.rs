@@ -180,12 +180,12 @@ pub fn evaluate_rule(
     let (state, samples, alerts_to_send) = match &rule.kind {
         RuleKind::Recording => match recorded_samples(rule, result, group.limit) {
             Ok(samples) => (state.clone(), samples, Vec::new()),
-            Err(error) => return failed_evaluation_step(state.clone(), timestamp, error),
+            Err(error) => return failed_rule_evaluation_result(state.clone(), timestamp, error),
         },
         RuleKind::Alerting { for_duration, keep_firing_for, annotations } => {
             let functions = TemplateFunctions::new(timing.eval_time, template_env, template_results);
             let new_alerts = alerts_from_result(rule, annotations, result, timing, template_env, &functions);
-            let missing_queries = functions.into_missing_queries();
+            let missing_queries = functions.into_unresolved_template_queries();
             if !missing_queries.is_empty() {
                 return Step::NeedsQueries(missing_queries);
             }
@@ -202,7 +202,7 @@ pub fn evaluate_rule(
                 Ok(())
             });
             if let Err(error) = outcome {
-                return failed_evaluation_step(state, timestamp, error);
+                return failed_rule_evaluation_result(state, timestamp, error);
             }
 
             let samples = if state.restored { alert_series_samples(rule, &state.alerts) } else { Vec::new() };
@@ -231,7 +231,7 @@ pub(crate) fn outcome_for_failed_query(
         .alerts
         .values_mut()
         .filter(|alert| alert.state != AlertState::Inactive)
-        .for_each(Alert::mark_unconfirmed);
+        .for_each(Alert::mark_alert_state_unconfirmed);
     let alerts_to_send = take_alerts_to_send(rule, &mut state.alerts, timing, group.interval);
     let timestamp = timing.eval_time - group.query_offset;
     Outcome {
@@ -244,7 +244,7 @@ pub(crate) fn outcome_for_failed_query(
     }
 }
 
-fn failed_evaluation_step(state: RuleState, timestamp: i64, error: String) -> Step {
+fn failed_rule_evaluation_result(state: RuleState, timestamp: i64, error: String) -> Step {
     Step::Done(Outcome {
         state,
         samples: Vec::new(),
@@ -263,7 +263,7 @@ fn recorded_samples(
     let mut seen = BTreeSet::new();
     let mut samples = Vec::with_capacity(result.len());
     for sample in result {
-        let labels = rule.recorded_labels(&sample.labels)?;
+        let labels = rule.recording_rule_output_labels(&sample.labels)?;
         if !seen.insert(labels.clone()) {
             return Err("vector contains metrics with the same labelset after applying rule labels".into());
         }
@@ -337,7 +337,7 @@ fn update_alert_states(
         match alerts.get_mut(&labels) {
             Some(existing) if existing.state != AlertState::Inactive => {
                 (existing.value, existing.annotations) = (new.value, new.annotations);
-                new.evidence.into_iter().for_each(|evidence| existing.confirm_still_active(evidence));
+                new.evidence.into_iter().for_each(|evidence| existing.confirm_alert_still_active(evidence));
             }
             _ => drop(alerts.insert(labels, new)),
         }
@@ -349,7 +349,7 @@ fn update_alert_states(
         } else {
             let is_active = alert.state != AlertState::Inactive;
             if is_active
-                && coverage.is_some_and(|coverage| !alert.try_confirm_condition_cleared(coverage, eval_time))
+                && coverage.is_some_and(|coverage| !alert.try_confirm_alert_resolved(coverage, eval_time))
             {
                 return true;
             }

@@ -32,7 +32,7 @@ impl Fixture {
         Self { group: single_rule_group(rule, 0), state, template_env: TemplateEnvironment::default() }
     }
 
-    fn evaluate_at_minute(&mut self, minute: i64, result: &[(&str, f64)]) -> Outcome {
+    fn evaluate_rule_at_minute(&mut self, minute: i64, result: &[(&str, f64)]) -> Outcome {
         let result: Vec<Sample> = result
             .iter()
             .map(|(text, value)| Sample { labels: parse_labels(text), value: SampleValue::Float(*value) })
@@ -58,8 +58,8 @@ impl Fixture {
 
     /// Evaluates the rule, and describes its samples, staleness markers, sent alerts and error in
     /// one line.
-    fn evaluate_to_text(&mut self, minute: i64, result: &[(&str, f64)]) -> String {
-        let outcome = self.evaluate_at_minute(minute, result);
+    fn evaluate_rule_and_format_outcome(&mut self, minute: i64, result: &[(&str, f64)]) -> String {
+        let outcome = self.evaluate_rule_at_minute(minute, result);
         let mut out = String::new();
         for (labels, value) in &outcome.samples {
             let _ = write!(out, "{}={} ", metric_text(labels), value.float_or_zero());
@@ -78,19 +78,22 @@ impl Fixture {
 fn recording_rule_writes_series_and_marks_missing_ones_stale() {
     let mut fixture = Fixture::new("record: r, expr: up, labels: {x: '{{ y }}', job: ''}");
     assert_eq!(
-        fixture.evaluate_to_text(1, &[(r#"up{a="1",job="j"}"#, 1.0), (r#"up{a="2"}"#, 2.0)]),
+        fixture.evaluate_rule_and_format_outcome(1, &[(r#"up{a="1",job="j"}"#, 1.0), (r#"up{a="2"}"#, 2.0)]),
         r#"r{a="1", x="{{ y }}"}=1 r{a="2", x="{{ y }}"}=2 "#
     );
     assert_eq!(
-        fixture.evaluate_to_text(2, &[(r#"up{a="1"}"#, 3.0)]),
+        fixture.evaluate_rule_and_format_outcome(2, &[(r#"up{a="1"}"#, 3.0)]),
         r#"r{a="1", x="{{ y }}"}=3 -r{a="2", x="{{ y }}"} "#
     );
 
     let error = "vector contains metrics with the same labelset after applying rule labels";
-    assert_eq!(fixture.evaluate_to_text(3, &[(r#"a{a="1"}"#, 3.0), (r#"b{a="1"}"#, 3.0)]), error);
+    assert_eq!(
+        fixture.evaluate_rule_and_format_outcome(3, &[(r#"a{a="1"}"#, 3.0), (r#"b{a="1"}"#, 3.0)]),
+        error
+    );
     fixture.group.limit = 1;
     assert_eq!(
-        fixture.evaluate_to_text(4, &[("{a=\"1\"}", 1.0), ("{a=\"2\"}", 1.0)]),
+        fixture.evaluate_rule_and_format_outcome(4, &[("{a=\"1\"}", 1.0), ("{a=\"2\"}", 1.0)]),
         "exceeded limit of 1 with 2 series"
     );
 }
@@ -105,27 +108,33 @@ fn alert_is_pending_then_fires_is_resent_and_resolves() {
         )
     };
 
-    assert_eq!(fixture.evaluate_to_text(10, &up), series("pending", 600));
-    assert_eq!(fixture.evaluate_to_text(11, &up), series("pending", 600));
+    assert_eq!(fixture.evaluate_rule_and_format_outcome(10, &up), series("pending", 600));
+    assert_eq!(fixture.evaluate_rule_and_format_outcome(11, &up), series("pending", 600));
     let pending = r#"-ALERTS{alertname="A", alertstate="pending", i="1", l="7"} "#;
-    assert_eq!(fixture.evaluate_to_text(12, &up), format!("{}{pending}> 12..16 ", series("firing", 600)));
+    assert_eq!(
+        fixture.evaluate_rule_and_format_outcome(12, &up),
+        format!("{}{pending}> 12..16 ", series("firing", 600))
+    );
 
     // The alert is resent only once more than the resend delay has passed.
-    assert_eq!(fixture.evaluate_to_text(13, &up), series("firing", 600));
-    assert_eq!(fixture.evaluate_to_text(14, &up), format!("{}> 12..18 ", series("firing", 600)));
+    assert_eq!(fixture.evaluate_rule_and_format_outcome(13, &up), series("firing", 600));
+    assert_eq!(
+        fixture.evaluate_rule_and_format_outcome(14, &up),
+        format!("{}> 12..18 ", series("firing", 600))
+    );
 
     let ended = r#"-ALERTS{alertname="A", alertstate="firing", i="1", l="7"} -ALERTS_FOR_STATE{alertname="A", i="1", l="7"} "#;
-    assert_eq!(fixture.evaluate_to_text(15, &[]), format!("{ended}> 12..15 "));
-    assert_eq!(fixture.evaluate_to_text(16, &[]), "");
-    assert_eq!(fixture.evaluate_to_text(17, &[]), "> 12..15 ");
+    assert_eq!(fixture.evaluate_rule_and_format_outcome(15, &[]), format!("{ended}> 12..15 "));
+    assert_eq!(fixture.evaluate_rule_and_format_outcome(16, &[]), "");
+    assert_eq!(fixture.evaluate_rule_and_format_outcome(17, &[]), "> 12..15 ");
 
     // A resolved alert is dropped after 15 minutes. If it returns, it starts as pending.
-    assert_eq!(fixture.evaluate_to_text(31, &[]), "");
+    assert_eq!(fixture.evaluate_rule_and_format_outcome(31, &[]), "");
     assert!(fixture.state.alerts.is_empty());
-    assert_eq!(fixture.evaluate_to_text(40, &up), series("pending", 2400));
+    assert_eq!(fixture.evaluate_rule_and_format_outcome(40, &up), series("pending", 2400));
 
     // A pending alert whose condition clears is never sent.
-    assert!(!fixture.evaluate_to_text(41, &[]).contains('>'));
+    assert!(!fixture.evaluate_rule_and_format_outcome(41, &[]).contains('>'));
 }
 
 #[test]
@@ -134,46 +143,46 @@ fn keep_firing_for_keeps_an_alert_firing_through_short_gaps() {
     let up = [("up", 1.0)];
     let state = |bench: &Fixture| bench.state.alerts.values().next().unwrap().state;
 
-    fixture.evaluate_to_text(1, &up);
+    fixture.evaluate_rule_and_format_outcome(1, &up);
     for minute in 2..5 {
-        fixture.evaluate_to_text(minute, &[]);
+        fixture.evaluate_rule_and_format_outcome(minute, &[]);
         assert_eq!(state(&fixture), AlertState::Firing, "{minute}");
     }
-    fixture.evaluate_to_text(5, &[]);
+    fixture.evaluate_rule_and_format_outcome(5, &[]);
     assert_eq!(state(&fixture), AlertState::Inactive);
 
-    fixture.evaluate_to_text(6, &up);
-    fixture.evaluate_to_text(7, &[]);
-    fixture.evaluate_to_text(8, &up);
-    fixture.evaluate_to_text(9, &[]);
-    fixture.evaluate_to_text(11, &[]);
+    fixture.evaluate_rule_and_format_outcome(6, &up);
+    fixture.evaluate_rule_and_format_outcome(7, &[]);
+    fixture.evaluate_rule_and_format_outcome(8, &up);
+    fixture.evaluate_rule_and_format_outcome(9, &[]);
+    fixture.evaluate_rule_and_format_outcome(11, &[]);
     assert_eq!(state(&fixture), AlertState::Firing, "keep_firing_for restarts with each gap");
 }
 
 #[test]
 fn exceeding_the_limit_clears_all_alerts() {
     let mut fixture = Fixture::new("alert: A, expr: up");
-    fixture.evaluate_to_text(1, &[("{i=\"1\"}", 1.0)]);
+    fixture.evaluate_rule_and_format_outcome(1, &[("{i=\"1\"}", 1.0)]);
     fixture.group.limit = 1;
     assert_eq!(
-        fixture.evaluate_to_text(2, &[("{i=\"1\"}", 1.0), ("{i=\"2\"}", 1.0)]),
+        fixture.evaluate_rule_and_format_outcome(2, &[("{i=\"1\"}", 1.0), ("{i=\"2\"}", 1.0)]),
         "exceeded limit of 1 with 2 alerts"
     );
     assert!(fixture.state.alerts.is_empty());
     let error = "vector contains metrics with the same labelset after applying alert labels";
-    assert_eq!(fixture.evaluate_to_text(3, &[("a", 1.0), ("b", 1.0)]), error);
+    assert_eq!(fixture.evaluate_rule_and_format_outcome(3, &[("a", 1.0), ("b", 1.0)]), error);
 }
 
 #[test]
-fn longer_for_makes_a_firing_alert_pending_again() {
+fn longer_for_duration_makes_a_firing_alert_pending_again() {
     let mut fixture = Fixture::new("alert: A, expr: up, for: 1m");
-    fixture.evaluate_to_text(1, &[("up", 1.0)]);
-    fixture.evaluate_to_text(2, &[("up", 1.0)]);
+    fixture.evaluate_rule_and_format_outcome(1, &[("up", 1.0)]);
+    fixture.evaluate_rule_and_format_outcome(2, &[("up", 1.0)]);
 
     let old = std::mem::replace(&mut fixture.group, single_rule_group("alert: A, expr: up > 0, for: 5m", 0));
     let before = GroupState { rules: vec![fixture.state.clone()], ..GroupState::default() };
-    fixture.state = before.carry_over_on_reload(&old, &fixture.group).rules.remove(0);
-    fixture.evaluate_to_text(3, &[("up", 1.0)]);
+    fixture.state = before.carry_rule_state_over_reload(&old, &fixture.group).rules.remove(0);
+    fixture.evaluate_rule_and_format_outcome(3, &[("up", 1.0)]);
 
     let alert = fixture.state.alerts.values().next().unwrap();
     assert_eq!((alert.state, alert.active_at), (AlertState::Pending, 60_000));
@@ -182,10 +191,10 @@ fn longer_for_makes_a_firing_alert_pending_again() {
 #[test]
 fn series_of_a_removed_rule_are_queued_for_staleness_markers() {
     let mut fixture = Fixture::new("record: r, expr: up");
-    fixture.evaluate_to_text(1, &[("up", 1.0)]);
+    fixture.evaluate_rule_and_format_outcome(1, &[("up", 1.0)]);
     let new = single_rule_group("record: s, expr: up", 0);
     let state = GroupState { rules: vec![fixture.state.clone()], ..GroupState::default() };
-    let state = state.carry_over_on_reload(&fixture.group, &new);
+    let state = state.carry_rule_state_over_reload(&fixture.group, &new);
     assert_eq!(state.removed_rule_series.into_iter().collect::<Vec<_>>(), [parse_labels("r")]);
     assert_eq!(state.rules, [RuleState { restored: true, ..RuleState::default() }]);
 }
@@ -200,7 +209,7 @@ fn pending_time_is_restored_after_a_restart_excluding_the_downtime() {
         ));
         fixture.state.restored = false;
         assert_eq!(
-            fixture.evaluate_to_text(now, &[("up{i=\"1\"}", 1.0)]),
+            fixture.evaluate_rule_and_format_outcome(now, &[("up{i=\"1\"}", 1.0)]),
             "",
             "no alert series is written before the `for` state is restored"
         );

@@ -147,7 +147,8 @@ pub(crate) struct DueEvaluation {
     /// Whether an earlier attempt, possibly on another node, may have applied part of this
     /// evaluation.
     pub(crate) is_resumed: bool,
-    /// The monotonic time at which this node last confirmed its claim on the evaluation.
+    /// The monotonic time at which this node last confirmed that no other node has taken over the
+    /// evaluation.
     pub(crate) claimed_at: Duration,
 }
 
@@ -156,8 +157,8 @@ impl RunningGroup {
     pub(crate) fn new(group: Group, mut state: GroupState, shared: &Arc<Shared>) -> Self {
         let tenant = if group.tenant == TenantId::anonymous() { "" } else { group.tenant.as_str() };
         let slash = if tenant.is_empty() { "" } else { "/" };
-        // A group created through the API is labelled with its source, which differs from its
-        // namespace only if a rule file has the same name.
+        // The metrics of a rule group created through the API are labelled with `group.source`,
+        // which differs from the group's namespace only if a rule file has the same name.
         let file = if group.is_from_api { &group.source } else { &group.file };
         let label = GroupLabel { rule_group: format!("{tenant}{slash}{file};{}", group.name) };
 
@@ -166,7 +167,7 @@ impl RunningGroup {
         Self {
             queries: shared
                 .queries
-                .engine_for_scope(group.scope)
+                .query_engine_for_rule_scope(group.scope)
                 .unwrap_or_else(|| Arc::clone(&shared.queries)),
             group,
             shared: Arc::clone(shared),
@@ -226,7 +227,7 @@ impl RunningGroup {
         let template_env = Arc::clone(&shared.template_env.read());
 
         let (mut samples, batches) = match &self.group.aggregation {
-            Some(spec) => (Box::pin(self.run_aggregation(spec, due)).await, &[][..]),
+            Some(spec) => (Box::pin(self.evaluate_aggregation_once(spec, due)).await, &[][..]),
             None if global_rules.is_empty() => (0, &self.group.batches[..]),
             None => match self.evaluate_global_rules(global_rules, due, &template_env).await {
                 Some(samples) => (samples, &[][..]),
@@ -241,18 +242,18 @@ impl RunningGroup {
                 return;
             }
 
-            let query_results = self.query_rule_batch(batch, due).await;
+            let query_results = self.run_queries_of_rule_batch(batch, due).await;
             let rules = batch.iter().zip(query_results);
             let results = rules.map(|(index, query_result)| {
                 self.evaluate_local_rule(*index, due, &template_env, query_result)
             });
             let results = join_all(results).await;
 
-            if !self.confirm_claim(&mut due).await {
+            if !self.confirm_evaluation_claim(&mut due).await {
                 return;
             }
             tracing::debug!(group = %self.group.name, slot = eval_time, "storing rule results");
-            samples += self.apply_rule_results(results, due, &template_env).await;
+            samples += self.send_alerts_and_store_samples(results, due, &template_env).await;
         }
 
         self.mark_removed_rule_series_stale(eval_time).await;
@@ -272,7 +273,7 @@ impl RunningGroup {
 
     /// Runs the expressions of a batch of independent rules once, without retries. Returns the
     /// results in the order of `batch`.
-    async fn query_rule_batch(&self, batch: &[usize], due: DueEvaluation) -> Vec<TimedQueryResult> {
+    async fn run_queries_of_rule_batch(&self, batch: &[usize], due: DueEvaluation) -> Vec<TimedQueryResult> {
         let group = &self.group;
         let shared = &self.shared;
         let requests = batch.chunks(MAX_EXPRS_PER_REQUEST).map(|requests| async {
@@ -340,7 +341,7 @@ impl RunningGroup {
         self.rules[index].lock().1 = EvaluationReport { health, error, started_at, duration };
     }
 
-    pub(crate) fn evaluation_timing<'c>(
+    pub(crate) fn eval_time_with_resend_delay<'c>(
         &self,
         due: DueEvaluation,
         coverage: Option<&'c Coverage>,
@@ -360,7 +361,7 @@ impl RunningGroup {
     ) -> Result<Outcome, String> {
         let group = &self.group;
         let eval_time = due.eval_time;
-        let timing = self.evaluation_timing(due, coverage);
+        let timing = self.eval_time_with_resend_delay(due, coverage);
         let mut template_results = TemplateQueryResults::new();
 
         loop {
@@ -413,7 +414,7 @@ impl RunningGroup {
             // Waits until the group assignment shows that this node no longer owns the group, and
             // then until another node owns it. Both waits fail only on shutdown.
             drop(takeover_watch.wait_for(|roster| !roster.is_owned_by(id, local_peer)).await);
-            drop(takeover_watch.wait_for(|roster| roster.has_owner(id)).await);
+            drop(takeover_watch.wait_for(|roster| roster.rule_group_has_owner(id)).await);
         };
         tokio::select! {
             () = taken_over => {}
@@ -421,22 +422,23 @@ impl RunningGroup {
             () = self.shared.shutdown.cancelled() => return,
         }
 
-        if self.shared.roster.borrow().has_owner(id) {
+        if self.shared.roster.borrow().rule_group_has_owner(id) {
             // Another node still has the group and continues it.
             tokio::select! {
-                () = self.hand_over_to_owner() => {}
+                () = self.hand_over_rule_group() => {}
                 () = self.shared.shutdown.cancelled() => return,
             }
-            // The other node may simply not have reloaded yet. Once it does, it has no state from
-            // which to mark the series stale, so this node waits and does so itself.
+            // The group's new owner may simply not have reloaded its rules yet. Once it does, it
+            // has no state from which to mark the group's series stale, so this node waits and does
+            // so itself.
             tokio::select! {
-                _ = roster.wait_for(|roster| !roster.has_owner(id)) => {}
+                _ = roster.wait_for(|roster| !roster.rule_group_has_owner(id)) => {}
                 () = tokio::time::sleep(wait) => return,
                 () = self.shared.shutdown.cancelled() => return,
             }
         }
 
-        self.delete_progress().await;
+        self.delete_evaluation_progress().await;
         self.delete_backfill_state().await;
         self.delete_keep_firing_records().await;
         self.delete_firing_alerts().await;
@@ -526,8 +528,13 @@ impl RunningGroup {
             let now = self.shared.clock.now_ms();
             let mut last_samples = Vec::new();
             if let Some(matchers) = alerts_for_state_matchers(rule) {
-                let range = TimeRange::closed(now - settings.outage_tolerance, now);
-                match self.shared.queries.last_samples(&self.group.tenant, matchers, range).await {
+                let range = TimeRange::from_inclusive_bounds(now - settings.outage_tolerance, now);
+                match self
+                    .shared
+                    .queries
+                    .query_last_sample_per_series(&self.group.tenant, matchers, range)
+                    .await
+                {
                     Ok(samples) => last_samples = samples,
                     Err(error) => {
                         tracing::error!(alert = %rule.name, %error, "failed to restore `for` state; alerts restart as pending");
@@ -558,7 +565,7 @@ impl RunningGroup {
     }
 
     /// Returns the group as the rules API and the web UI show it.
-    pub(crate) fn to_view(&self) -> GroupView {
+    pub(crate) fn to_rules_api_view(&self) -> GroupView {
         let Group { tenant, name, file, interval, limit, rules, .. } = &self.group;
         let (last_evaluation, duration) = {
             let group_state = self.group_state.lock();
@@ -574,7 +581,7 @@ impl RunningGroup {
             rules: rules
                 .iter()
                 .zip(&self.rules)
-                .map(|(rule, rule_state)| rule_view(rule, &rule_state.lock()))
+                .map(|(rule, rule_state)| build_rule_api_view(rule, &rule_state.lock()))
                 .collect(),
             last_evaluation,
             evaluation_time: duration.as_secs_f64(),
@@ -582,7 +589,7 @@ impl RunningGroup {
     }
 }
 
-fn rule_view(rule: &Rule, (state, report): &(RuleState, EvaluationReport)) -> RuleView {
+fn build_rule_api_view(rule: &Rule, (state, report): &(RuleState, EvaluationReport)) -> RuleView {
     let alerting = match &rule.kind {
         RuleKind::Recording => None,
         RuleKind::Alerting { for_duration, keep_firing_for, annotations } => {

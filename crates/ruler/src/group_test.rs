@@ -48,7 +48,7 @@ impl Queries for ScriptedQueries {
         Box::pin(async move { result.map(|samples| samples.into_iter().map(sample).collect()) })
     }
 
-    fn last_samples<'a>(
+    fn query_last_sample_per_series<'a>(
         &'a self,
         _: &'a TenantId,
         _: Vec<Matcher>,
@@ -102,11 +102,11 @@ impl CoordinationStore for EmptyCoordinationStore {
         watch::channel(0).1
     }
 
-    fn was_ingesting(&self, _: i64) -> BoxFuture<'_, bool> {
+    fn was_cluster_ingesting_at(&self, _: i64) -> BoxFuture<'_, bool> {
         Box::pin(async { true })
     }
 
-    fn fetch_group_views(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn fetch_rule_group_statuses(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 }
@@ -123,7 +123,7 @@ struct Fixture {
     manager: Manager,
 }
 
-fn new_fixture() -> Fixture {
+fn new_rule_manager_fixture() -> Fixture {
     let queries = Arc::<ScriptedQueries>::default();
     let sink = Arc::<RecordingSink>::default();
     let alerts = Arc::<RecordingAlertSink>::default();
@@ -156,7 +156,7 @@ impl Fixture {
     fn running_group(&self, rules: &str) -> RunningGroup {
         let group = parse_groups(rules).remove(0);
         let state = GroupState::new(&group, true);
-        RunningGroup::new(group, state, &self.manager.shared_for_tests())
+        RunningGroup::new(group, state, &self.manager.shared_state_for_tests())
     }
 
     fn take_written_samples(&self) -> Vec<String> {
@@ -168,7 +168,7 @@ impl Fixture {
 
 #[tokio::test]
 async fn results_are_written_at_the_evaluation_time_minus_the_query_offset() {
-    let fixture = new_fixture();
+    let fixture = new_rule_manager_fixture();
     let group = fixture.running_group("  - {record: r, expr: up}\n");
 
     group.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
@@ -180,18 +180,18 @@ async fn results_are_written_at_the_evaluation_time_minus_the_query_offset() {
     assert_eq!(fixture.take_written_samples(), [r#"r{i="1"}=NaN@1050"#]);
 
     group.evaluate_group(evaluation_due_at(1_120_000), &mut []).await;
-    assert_eq!(group.to_view().rules[0].health, Health::Ok);
+    assert_eq!(group.to_rules_api_view().rules[0].health, Health::Ok);
     assert_eq!(group.snapshot_state().last_eval_time, Some(1_120_000));
 }
 
 #[tokio::test]
 async fn alerts_carry_external_labels_and_template_query_results() {
-    let fixture = new_fixture();
+    let fixture = new_rule_manager_fixture();
     let template_env = TemplateEnvironment {
         external_labels: Labels::from_pairs([("region", "eu"), ("i", "x")]).unwrap(),
         ..TemplateEnvironment::default()
     };
-    *fixture.manager.shared_for_tests().template_env.write() = Arc::new(template_env);
+    *fixture.manager.shared_state_for_tests().template_env.write() = Arc::new(template_env);
     let rule = r#"  - {alert: A, expr: up, annotations: {a: '{{ with query "load" }}{{ . | first | value }}{{ end }}'}}"#;
     let group = fixture.running_group(rule);
     fixture.queries.results.lock().extend([Ok(vec![("up{i=\"1\"}", 1.0)]), Ok(vec![("load", 7.5)])]);
@@ -206,7 +206,7 @@ async fn alerts_carry_external_labels_and_template_query_results() {
 
 #[tokio::test]
 async fn group_tenant_overrides_the_tenant_label_of_a_series_or_rule() {
-    let fixture = new_fixture();
+    let fixture = new_rule_manager_fixture();
     for (labels, series, expected) in [
         ("{}", "up", r#"{alertname="A", tenant="a"}"#),
         ("{}", r#"up{tenant="a"}"#, r#"{alertname="A", tenant="a"}"#),
@@ -222,7 +222,7 @@ async fn group_tenant_overrides_the_tenant_label_of_a_series_or_rule() {
         let state = GroupState::new(&group, true);
         fixture.queries.results.lock().push_back(Ok(vec![(series, 1.0)]));
 
-        RunningGroup::new(group, state, &fixture.manager.shared_for_tests())
+        RunningGroup::new(group, state, &fixture.manager.shared_state_for_tests())
             .evaluate_group(evaluation_due_at(1_000_000), &mut [])
             .await;
         assert_eq!(metric_text(&fixture.alerts.0.lock().pop().unwrap().labels), expected);
@@ -231,7 +231,7 @@ async fn group_tenant_overrides_the_tenant_label_of_a_series_or_rule() {
 
 #[tokio::test]
 async fn query_with_unavailable_data_is_retried_until_the_deadline() {
-    let fixture = new_fixture();
+    let fixture = new_rule_manager_fixture();
     let group = fixture.running_group("  - {record: r, expr: up}\n");
     let unavailable = || Err(Failure::unavailable("shard 3 has no leader", Duration::from_millis(1)));
 
@@ -244,19 +244,19 @@ async fn query_with_unavailable_data_is_retried_until_the_deadline() {
     fixture.queries.results.lock().extend([unavailable(), Ok(vec![("up", 1.0)])]);
     group.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
     assert_eq!(fixture.take_written_samples(), Vec::<String>::new());
-    let rule = group.to_view().rules.remove(0);
+    let rule = group.to_rules_api_view().rules.remove(0);
     assert_eq!((rule.health, rule.last_error.as_str()), (Health::Err, "shard 3 has no leader"));
 }
 
 #[tokio::test]
 async fn reload_keeps_unchanged_groups_and_marks_removed_rules_stale() {
-    let fixture = new_fixture();
+    let fixture = new_rule_manager_fixture();
     let rules = "  - {record: r, expr: up}\n";
-    fixture.manager.apply_groups(parse_groups(rules), TemplateEnvironment::default()).await;
+    fixture.manager.replace_running_rule_groups(parse_groups(rules), TemplateEnvironment::default()).await;
     assert_eq!(fixture.manager.local_group_views()[0].rules[0].health, Health::Unknown);
 
     let before = Arc::clone(&fixture.manager.running_groups_for_tests()[0]);
-    fixture.manager.apply_groups(parse_groups(rules), TemplateEnvironment::default()).await;
+    fixture.manager.replace_running_rule_groups(parse_groups(rules), TemplateEnvironment::default()).await;
     assert!(
         Arc::ptr_eq(&before, &fixture.manager.running_groups_for_tests()[0]),
         "an unchanged group keeps running"
@@ -265,14 +265,17 @@ async fn reload_keeps_unchanged_groups_and_marks_removed_rules_stale() {
     before.evaluate_group(evaluation_due_at(1_000_000), &mut []).await;
     fixture
         .manager
-        .apply_groups(parse_groups("  - {record: s, expr: up}\n"), TemplateEnvironment::default())
+        .replace_running_rule_groups(
+            parse_groups("  - {record: s, expr: up}\n"),
+            TemplateEnvironment::default(),
+        )
         .await;
     let after = Arc::clone(&fixture.manager.running_groups_for_tests()[0]);
     fixture.take_written_samples();
     after.evaluate_group(evaluation_due_at(1_060_000), &mut []).await;
     assert_eq!(fixture.take_written_samples(), [r#"s{i="1"}=1@1050"#, r#"r{i="1"}=NaN@1050"#]);
 
-    fixture.manager.apply_groups(Vec::new(), TemplateEnvironment::default()).await;
+    fixture.manager.replace_running_rule_groups(Vec::new(), TemplateEnvironment::default()).await;
     assert!(fixture.manager.local_group_views().is_empty());
     fixture.manager.shutdown().await;
 }

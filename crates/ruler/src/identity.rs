@@ -58,7 +58,7 @@ impl RuleFile {
     }
 
     /// Describes rules that do not come from a file, under a title that is the same on every node.
-    pub fn from_title(title: &str) -> Self {
+    pub fn without_file_on_disk(title: &str) -> Self {
         Self { spelling: title.to_owned(), paths: vec![title.to_owned()] }
     }
 }
@@ -69,12 +69,12 @@ impl RuleFile {
 pub struct RuleFileAliases(BTreeMap<String, String>);
 
 impl RuleFileAliases {
-    /// Wraps the spellings that the cluster has recorded, by path.
-    pub fn from_records(records: BTreeMap<String, String>) -> Self {
+    /// Wraps the map from rule file paths to cluster-wide file names that the cluster has recorded.
+    pub fn from_names_by_path(records: BTreeMap<String, String>) -> Self {
         Self(records)
     }
 
-    /// Returns the number of paths that have a spelling.
+    /// Returns the number of rule file paths that have a cluster-wide name.
     pub fn path_count(&self) -> usize {
         self.0.len()
     }
@@ -85,7 +85,7 @@ impl RuleFileAliases {
 
     /// Returns a unique cluster-wide name for each of the rule `files`, keyed by the path as this
     /// node's configuration spells it.
-    pub fn file_identities<'f>(&self, files: &'f [RuleFile]) -> BTreeMap<&'f str, String> {
+    pub fn cluster_wide_rule_file_names<'f>(&self, files: &'f [RuleFile]) -> BTreeMap<&'f str, String> {
         let (recorded, new): (Vec<_>, Vec<_>) =
             files.iter().partition(|file| self.cluster_wide_name(file).is_some());
         let mut taken = BTreeSet::new();
@@ -99,9 +99,9 @@ impl RuleFileAliases {
         recorded.into_iter().chain(new).map(source).collect()
     }
 
-    /// Returns the source name of the stored rule groups in `namespace`: the namespace itself, with
-    /// a prefix if a rule file already has that name.
-    pub fn namespace_identity(&self, namespace: &str) -> String {
+    /// Returns the name that takes the place of a file name for the API-managed rule groups in
+    /// `namespace`: the namespace itself, with a prefix if a rule file already has that name.
+    pub fn cluster_wide_namespace_name(&self, namespace: &str) -> String {
         // The prefix cannot collide with another namespace, because no namespace begins with a
         // slash.
         let prefix = if self.0.values().any(|file| file == namespace) { "/stored/" } else { "" };
@@ -109,8 +109,8 @@ impl RuleFileAliases {
     }
 
     /// Adds the rule `files` that have no cluster-wide name yet, and returns the new entries.
-    pub fn add_new_files(&mut self, files: &[RuleFile]) -> BTreeMap<String, String> {
-        let sources = self.file_identities(files);
+    pub fn register_new_rule_files(&mut self, files: &[RuleFile]) -> BTreeMap<String, String> {
+        let sources = self.cluster_wide_rule_file_names(files);
         let unknown = files.iter().filter(|file| self.cluster_wide_name(file).is_none());
         let records = unknown
             .flat_map(|file| file.paths.iter().map(|path| (path.clone(), sources[&*file.spelling].clone())));
@@ -136,8 +136,8 @@ mod tests {
         let mut aliases = RuleFileAliases::default();
         let mut source = |path: &str, config: &str| {
             let files = [RuleFile::from_path(&at(path), &at(config))];
-            aliases.add_new_files(&files);
-            aliases.file_identities(&files).into_values().next().unwrap()
+            aliases.register_new_rule_files(&files);
+            aliases.cluster_wide_rule_file_names(&files).into_values().next().unwrap()
         };
 
         let first = source("a/rules/r.yml", "a");
@@ -160,10 +160,11 @@ mod tests {
     fn rule_files_and_namespaces_get_distinct_identities() {
         let recorded = |path: &str| (path.to_owned(), "r.yml".to_owned());
         let aliases = RuleFileAliases([recorded("x.yml"), recorded("y.yml")].into());
-        let files = ["r.yml", "x.yml", "y.yml"].map(RuleFile::from_title);
-        let mut identities: BTreeSet<String> = aliases.file_identities(&files).into_values().collect();
-        identities.insert(aliases.namespace_identity("r.yml"));
+        let files = ["r.yml", "x.yml", "y.yml"].map(RuleFile::without_file_on_disk);
+        let mut identities: BTreeSet<String> =
+            aliases.cluster_wide_rule_file_names(&files).into_values().collect();
+        identities.insert(aliases.cluster_wide_namespace_name("r.yml"));
         assert_eq!(identities.len(), 4, "{identities:?}");
-        assert_eq!(aliases.namespace_identity("team"), "team");
+        assert_eq!(aliases.cluster_wide_namespace_name("team"), "team");
     }
 }

@@ -17,8 +17,8 @@ use crate::rule::{Group, Rule};
 use crate::view::AlertView;
 use crate::wire;
 
-/// How long an evaluation waits for its records to be written. Unwritten records are retried after
-/// the next evaluation.
+/// How long a rule evaluation waits for its alert state records to be written to the coordination
+/// store. Unwritten records are retried after the next evaluation.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn keep_firing_key_prefix(group: &Group) -> String {

@@ -72,7 +72,7 @@ mod warm_up;
 mod wire;
 mod yaml_output;
 
-pub use aggregation::{Aggregation, AggregationOutput, retention_warnings};
+pub use aggregation::{Aggregation, AggregationOutput, warnings_for_rules_reading_expired_inputs};
 pub use assignment::Peer;
 pub use check::{CheckReport, check_rule_file_text, check_rule_files, lint_duplicate_rules};
 pub use evaluation::{

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::assignment::{Progress, RulerMembership, encode_node_groups, progress_key};
+use crate::assignment::{Progress, RulerMembership, encode_node_groups, rule_group_progress_key};
 use crate::global::{GlobalRecordingRules, complete_evaluation_marker_key};
 use crate::group::{RunningGroup, Settings, Shared};
 use crate::metrics::Metrics;
@@ -134,7 +134,7 @@ impl Manager {
     /// Replaces the running groups with `groups`. Unchanged groups keep running. In changed groups,
     /// rules with the same name and labels keep their state. The series of removed rules are marked
     /// stale.
-    pub async fn apply_groups(&self, groups: Vec<Group>, template_env: TemplateEnvironment) {
+    pub async fn replace_running_rule_groups(&self, groups: Vec<Group>, template_env: TemplateEnvironment) {
         let mut has_applied_before = self.apply_lock.lock().await;
         if self.shared.shutdown.is_cancelled() {
             return;
@@ -143,7 +143,7 @@ impl Manager {
         *self.shared.template_env.write() = Arc::new(template_env);
         *self.shared.recorded_names.write() = recorded_metric_names_by_tenant(&groups);
         *self.shared.global_recordings.write() = GlobalRecordingRules::new(&groups);
-        for warning in crate::retention_warnings(&groups) {
+        for warning in crate::warnings_for_rules_reading_expired_inputs(&groups) {
             tracing::warn!("{warning}");
         }
 
@@ -195,14 +195,15 @@ impl Manager {
         (previous, replacements)
     }
 
-    /// Sets whether retention rules select series by their labels, so that the errors of an SLO may expire before its total.
-    pub fn set_selective_retention(&self, is_selective: bool) {
+    /// Sets whether retention rules select series by their labels, in which case an SLO's error
+    /// series may expire before its series of total events.
+    pub fn set_has_per_series_retention(&self, is_selective: bool) {
         self.shared.has_selective_retention.store(is_selective, Ordering::Relaxed);
     }
 
     fn start_group(&self, group: Group, state: GroupState) -> GroupTask {
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
-        let task = tokio::spawn(Arc::clone(&running).evaluate_while_owned());
+        let task = tokio::spawn(Arc::clone(&running).evaluate_rule_group_while_owner());
         (running, task)
     }
 
@@ -210,7 +211,7 @@ impl Manager {
     /// nothing is evaluated twice.
     fn replace_group(&self, (old, task): GroupTask, group: Group) -> (GroupTask, StartSignal) {
         old.stop.cancel();
-        let state = old.snapshot_state().carry_over_on_reload(&old.group, &group);
+        let state = old.snapshot_state().carry_rule_state_over_reload(&old.group, &group);
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
 
         let new = Arc::clone(&running);
@@ -222,10 +223,10 @@ impl Manager {
             if old.group.file != new.group.file {
                 old.remove_metrics();
             }
-            new.set_state(old.snapshot_state().carry_over_on_reload(&old.group, &new.group));
+            new.set_state(old.snapshot_state().carry_rule_state_over_reload(&old.group, &new.group));
             new.evaluated_at.store(new.last_eval_time().unwrap_or(0), Ordering::Relaxed);
             drop((old, started));
-            new.evaluate_while_owned().await;
+            new.evaluate_rule_group_while_owner().await;
         });
 
         ((running, task), has_started)
@@ -234,7 +235,7 @@ impl Manager {
     /// Returns whether some node has completed an evaluation of `group` for a time at or after
     /// `since` (ms).
     pub fn has_evaluated_since(&self, group: &Group, since: i64) -> Result<bool, Failure> {
-        let progress = self.shared.coordination.get(&progress_key(group.id_hash()))?;
+        let progress = self.shared.coordination.get(&rule_group_progress_key(group.id_hash()))?;
         let progress = progress.as_deref().and_then(Progress::decode);
         Ok(progress.is_some_and(|progress| {
             progress.eval_time - if progress.is_done { 0 } else { group.interval } >= since
@@ -255,7 +256,7 @@ impl Manager {
     /// Returns the groups that this node has loaded, sorted by tenant, file and name. Groups that
     /// another node evaluates appear as not evaluated.
     pub fn local_group_views(&self) -> Vec<GroupView> {
-        self.running_groups().iter().map(|group| group.to_view()).collect()
+        self.running_groups().iter().map(|group| group.to_rules_api_view()).collect()
     }
 
     /// Encodes the views of the groups that this node evaluates, for
@@ -263,7 +264,7 @@ impl Manager {
     pub fn encode_owned_group_views(&self) -> Vec<u8> {
         let running = self.running_groups();
         let owned = running.iter().filter(|group| group.is_evaluated_locally.load(Ordering::Relaxed));
-        wire::encode(&owned.map(|group| group.to_view()).collect::<Vec<_>>())
+        wire::encode(&owned.map(|group| group.to_rules_api_view()).collect::<Vec<_>>())
     }
 
     /// Returns the groups of all nodes, sorted by tenant, file and name, each as reported by its
@@ -273,7 +274,8 @@ impl Manager {
         let local_peer = coordination.local_peer();
         let others = coordination.live_peers().into_iter().filter(|peer| peer.node != local_peer.node);
         let responses = others.map(|peer| async move {
-            let response = tokio::time::timeout(PEER_TIMEOUT, coordination.fetch_group_views(peer)).await;
+            let response =
+                tokio::time::timeout(PEER_TIMEOUT, coordination.fetch_rule_group_statuses(peer)).await;
             let timeout_error =
                 |_| Err(Failure::unavailable(format!("no response within {PEER_TIMEOUT:?}"), PEER_TIMEOUT));
             let groups =
@@ -305,7 +307,7 @@ impl Manager {
     }
 
     #[cfg(test)]
-    pub(crate) fn shared_for_tests(&self) -> Arc<Shared> {
+    pub(crate) fn shared_state_for_tests(&self) -> Arc<Shared> {
         Arc::clone(&self.shared)
     }
 
@@ -384,7 +386,7 @@ async fn sync_group_assignment(shared: &Shared, own_groups: Option<Vec<u8>>) -> 
         }
     }
 
-    let roster = RulerMembership::read_from_store(&*shared.coordination)?;
+    let roster = RulerMembership::read_from_coordination_store(&*shared.coordination)?;
     shared.roster.send_if_modified(|current| {
         let is_changed = *current != roster;
         *current = roster;

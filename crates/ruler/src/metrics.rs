@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// The label of per-group metrics.
+/// The label set of the metrics that are reported per rule group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct GroupLabel {
     /// The value of the `rule_group` label: `FILE;NAME`, prefixed with `TENANT/` unless the tenant

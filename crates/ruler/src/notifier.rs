@@ -202,7 +202,10 @@ impl Alertmanagers {
     }
 
     /// Validates a configuration, and reads the files that it refers to.
-    pub fn prepare_config(&self, config: &AlertingSection) -> Result<PreparedNotifier, String> {
+    pub fn validate_config_and_build_clients(
+        &self,
+        config: &AlertingSection,
+    ) -> Result<PreparedNotifier, String> {
         let build_client = |set: &AlertmanagerSet| {
             let client = RequestClient::new(&set.http, http_client::USER_AGENT, Arc::clone(&self.clock));
             client.check_config().map_err(|error| format!("alerting.alertmanagers: {error}"))?;
@@ -227,7 +230,7 @@ impl Alertmanagers {
             let stop = CancellationToken::new();
             let groups = discovery.subscribe_to_targets(&config.discovery, stop.clone());
             let set = Arc::new(RunningSet { config, client, discovered: Mutex::default(), stop });
-            self.tasks.spawn(Arc::clone(self).watch_discovery(Arc::clone(&set), groups));
+            self.tasks.spawn(Arc::clone(self).watch_discovered_alertmanagers(Arc::clone(&set), groups));
             sets.push(set);
         }
 
@@ -240,13 +243,13 @@ impl Alertmanagers {
 
     /// Sets the predicate that selects alerts to hold back instead of sending them. Their rules
     /// resend them later.
-    pub fn set_hold_back_predicate(&self, hold: HoldPredicate) {
+    pub fn set_alert_hold_back_predicate(&self, hold: HoldPredicate) {
         *self.hold.lock() = hold;
     }
 
     /// Starts and stops senders as service discovery updates the Alertmanagers of a set, until the
     /// set is stopped.
-    async fn watch_discovery(
+    async fn watch_discovered_alertmanagers(
         self: Arc<Self>,
         set: Arc<RunningSet>,
         mut groups: watch::Receiver<Vec<TargetGroup>>,
@@ -257,11 +260,11 @@ impl Alertmanagers {
                 let mut discovered = set.discovered.lock();
                 let mut old = std::mem::take(&mut discovered.0);
                 for url in kept {
-                    let endpoint = old.remove(&url).unwrap_or_else(|| self.start_sender(&set, &url));
+                    let endpoint = old.remove(&url).unwrap_or_else(|| self.start_alert_sender(&set, &url));
                     discovered.0.insert(url, endpoint);
                 }
                 discovered.1 = dropped;
-                old.values().for_each(|removed| self.stop_sender(removed));
+                old.values().for_each(|removed| self.stop_alert_sender(removed));
             }
 
             self.update_discovered_gauge();
@@ -272,7 +275,7 @@ impl Alertmanagers {
         }
     }
 
-    fn start_sender(self: &Arc<Self>, set: &Arc<RunningSet>, url: &str) -> Arc<Endpoint> {
+    fn start_alert_sender(self: &Arc<Self>, set: &Arc<RunningSet>, url: &str) -> Arc<Endpoint> {
         let endpoint = Arc::new(Endpoint {
             url: Secret::new(url),
             display_url: redact_url(url),
@@ -288,18 +291,18 @@ impl Alertmanagers {
         let this = Arc::clone(self);
         let set = Arc::clone(set);
         let task_endpoint = Arc::clone(&endpoint);
-        self.tasks.spawn(async move { this.run_sender(&set, &task_endpoint).await });
+        self.tasks.spawn(async move { this.send_queued_alerts_until_stopped(&set, &task_endpoint).await });
         endpoint
     }
 
-    fn stop_sender(&self, endpoint: &Endpoint) {
+    fn stop_alert_sender(&self, endpoint: &Endpoint) {
         endpoint.stop.cancel();
     }
 
     fn stop_alertmanager_set(&self, set: &RunningSet) {
         set.stop.cancel();
         let removed = std::mem::take(&mut set.discovered.lock().0);
-        removed.values().for_each(|endpoint| self.stop_sender(endpoint));
+        removed.values().for_each(|endpoint| self.stop_alert_sender(endpoint));
     }
 
     fn update_discovered_gauge(&self) {
@@ -352,12 +355,12 @@ impl Alertmanagers {
             });
             let alerts: Vec<QueuedAlert> = alerts.collect();
             for endpoint in set.discovered.lock().0.values() {
-                self.push_to_queue(endpoint, &alerts);
+                self.push_alerts_to_send_queue(endpoint, &alerts);
             }
         }
     }
 
-    fn push_to_queue(&self, endpoint: &Endpoint, alerts: &[QueuedAlert]) {
+    fn push_alerts_to_send_queue(&self, endpoint: &Endpoint, alerts: &[QueuedAlert]) {
         let mut queue = endpoint.queue.lock();
         queue.extend(alerts.iter().cloned());
         let overflow = queue.len().saturating_sub(self.limits.queue_capacity);
@@ -365,7 +368,7 @@ impl Alertmanagers {
             queue.drain(..overflow);
             if let Some(dropped) = endpoint
                 .overflow_log_limit
-                .count_events_and_take_if_log_due(overflow, Instant::now().into_std())
+                .record_events_and_take_count_to_log(overflow, Instant::now().into_std())
             {
                 tracing::warn!(alertmanager = %endpoint.origin, dropped, "the alert queue is full; dropping the oldest alerts");
             }
@@ -383,7 +386,7 @@ impl Alertmanagers {
         endpoint.alerts_queued.notify_one();
     }
 
-    fn take_batch(&self, endpoint: &Endpoint) -> Vec<QueuedAlert> {
+    fn dequeue_alert_batch(&self, endpoint: &Endpoint) -> Vec<QueuedAlert> {
         let mut queue = endpoint.queue.lock();
         let length = alerts_fitting_in_request(&queue, self.limits.max_batch_size);
         let batch = queue.drain(..length).collect();
@@ -395,11 +398,11 @@ impl Alertmanagers {
     }
 
     /// Sends queued alerts until the endpoint is stopped, and then drains the queue.
-    async fn run_sender(&self, set: &RunningSet, endpoint: &Endpoint) {
+    async fn send_queued_alerts_until_stopped(&self, set: &RunningSet, endpoint: &Endpoint) {
         let label = AlertmanagerLabel::from_url(&endpoint.display_url);
         loop {
             let alerts_queued = endpoint.alerts_queued.notified();
-            let batch = self.take_batch(endpoint);
+            let batch = self.dequeue_alert_batch(endpoint);
             if batch.is_empty() {
                 tokio::select! {
                     () = alerts_queued => continue,
@@ -431,7 +434,7 @@ impl Alertmanagers {
                 self.metrics.dropped.get_or_create(&label).inc_by(count);
                 if let Some(alerts) = endpoint
                     .failure_log_limit
-                    .count_events_and_take_if_log_due(part.len(), Instant::now().into_std())
+                    .record_events_and_take_count_to_log(part.len(), Instant::now().into_std())
                 {
                     let alertname =
                         model::text::truncate_for_message(part[0].0.get("alertname").unwrap_or_default());
@@ -506,7 +509,8 @@ async fn post_alerts(set: &RunningSet, url: &str, alerts: &[QueuedAlert]) -> Res
         response_limit: MAX_RESPONSE_BYTES,
         timeout: set.config.timeout,
     };
-    let (response, _) = set.client.deliver_request(request).await.map_err(|error| error.to_string())?;
+    let (response, _) =
+        set.client.send_request_ignoring_body_errors(request).await.map_err(|error| error.to_string())?;
     Ok(response.status)
 }
 

@@ -25,7 +25,7 @@ async fn evaluations_during_an_ingestion_outage_are_not_caught_up() {
     let world = World::new();
     let mut nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
     sleep(SECOND * 11).await;
-    let owner = evaluating_nodes(&nodes)[0];
+    let owner = nodes_evaluating_rule_groups(&nodes)[0];
 
     nodes.remove(owner).kill_for_tests();
     let outage = world.clock.now_ms() + 10_000..world.clock.now_ms() + 30_000;
@@ -34,10 +34,10 @@ async fn evaluations_during_an_ingestion_outage_are_not_caught_up() {
     world.remove_peer(owner as u64);
     sleep(SECOND * 10).await;
 
-    let writes = world.writes_of_series(r#"r{i="1"}"#);
+    let writes = world.series_write_counts_by_timestamp(r#"r{i="1"}"#);
     let (before, after): (Vec<_>, Vec<_>) = writes.iter().partition(|(at, _)| *at < outage.start);
-    assert_no_gap(&before, 5_000);
-    assert_no_gap(&after, 5_000);
+    assert_no_gap_between_samples(&before, 5_000);
+    assert_no_gap_between_samples(&after, 5_000);
     assert!(before.last().unwrap().0 >= outage.start - 5_000, "{writes:?}");
     assert!((outage.end..outage.end + 5_000).contains(&after[0].0), "{writes:?}");
 }
@@ -50,7 +50,7 @@ async fn evaluation_delayed_by_an_ingestion_outage_writes_no_samples() {
         let _node = world.start_node(0, 1, rules).await;
         sleep(SECOND * 61).await;
 
-        let next = world.writes_of_series(r#"r{i="1"}"#).last().unwrap().0 + 60_000;
+        let next = world.series_write_counts_by_timestamp(r#"r{i="1"}"#).last().unwrap().0 + 60_000;
         *world.outage.lock() = next - 1..next + 30_000;
         if waits_for_claim {
             *world.lost_response.lock() = Some((0, "begun", false));
@@ -62,7 +62,7 @@ async fn evaluation_delayed_by_an_ingestion_outage_writes_no_samples() {
         sleep(SECOND * 40).await;
 
         let later: Vec<i64> = world
-            .writes_of_series(r#"r{i="1"}"#)
+            .series_write_counts_by_timestamp(r#"r{i="1"}"#)
             .iter()
             .map(|(at, _)| *at)
             .filter(|at| *at >= next)
@@ -78,7 +78,7 @@ async fn an_alert_stays_firing_while_its_rule_cannot_be_evaluated() {
         *world.resend_delay.lock() = 10_000;
         let node = world.start_node(0, 1, RULES).await;
         sleep(SECOND * 120).await;
-        assert_eq!(node.shared_for_tests().metrics.renewed.get(), 0);
+        assert_eq!(node.shared_state_for_tests().metrics.renewed.get(), 0);
 
         let broken_at = world.clock.now_ms();
         match cause {
@@ -88,7 +88,10 @@ async fn an_alert_stays_firing_while_its_rule_cannot_be_evaluated() {
         }
         sleep(SECOND * 290).await;
 
-        assert!(world.writes_of_series(r#"r{i="1"}"#).last().unwrap().0 <= broken_at, "{cause}");
+        assert!(
+            world.series_write_counts_by_timestamp(r#"r{i="1"}"#).last().unwrap().0 <= broken_at,
+            "{cause}"
+        );
         world.assert_alert_fired_continuously();
         assert_eq!(world.sent_alerts.lock().last().unwrap().1.annotations.get("i"), Some("of 1"));
     }

@@ -20,7 +20,8 @@ use crate::templates::TemplateEnvironment;
 
 type Samples = Vec<(Labels, SampleValue)>;
 
-/// The timestamp and the mask of missing regions that all samples of one write share.
+/// The timestamp, and the bit mask of the regions that could not be read, which all samples of one
+/// write of rule output share.
 #[derive(Clone, Copy)]
 pub(crate) struct SampleMetadata {
     timestamp: i64,
@@ -47,7 +48,7 @@ struct RuleOutput {
 impl RunningGroup {
     /// Applies the effects of independent rule evaluations: sends their alerts and stores their
     /// samples. Returns the number of samples.
-    pub(crate) async fn apply_rule_results(
+    pub(crate) async fn send_alerts_and_store_samples(
         &self,
         results: Vec<RuleResult>,
         due: DueEvaluation,
@@ -75,7 +76,7 @@ impl RunningGroup {
                         outcome
                             .alerts_to_send
                             .into_iter()
-                            .map(|alert| self.prepare_outgoing_alert(alert, template_env)),
+                            .map(|alert| self.add_tenant_and_external_labels(alert, template_env)),
                     );
                     (output.samples, output.stale_series) = (outcome.samples, outcome.stale_series);
                     output.error = outcome.error.unwrap_or_default();
@@ -108,7 +109,7 @@ impl RunningGroup {
 
     /// Prepares an alert for sending: sets its tenant, and adds the external labels that it does
     /// not already have.
-    pub(crate) fn prepare_outgoing_alert(
+    pub(crate) fn add_tenant_and_external_labels(
         &self,
         mut alert: OutgoingAlert,
         template_env: &TemplateEnvironment,
@@ -172,8 +173,9 @@ impl RunningGroup {
                     self.rules[output.index].lock().0.series = Arc::new(series.cloned().collect());
                     output.error = rejected.unwrap_or_default();
                 }
-                // After a failed write, the rule's series in its state are unchanged, so the next
-                // evaluation writes the current series and detects the stale ones again.
+                // After a failed write, the rule's list of previously written series stays
+                // unchanged, so the next evaluation writes the current series and detects the stale
+                // ones again.
                 Err(failure) => {
                     output.error = format!("the samples were not stored: {failure}");
                     output.stale_series.clear();

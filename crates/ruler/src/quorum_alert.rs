@@ -7,7 +7,7 @@ use model::{Labels, TenantId};
 
 use crate::evaluation::OutgoingAlert;
 
-/// The name of the alert.
+/// The name of the built-in alert for a lost quorum.
 pub const NAME: &str = "IsobarQuorumLost";
 /// The interval between two quorum checks. Durations are counted in checks instead of elapsed time,
 /// because a process that resumes after a freeze must first hear from its peers.
@@ -28,38 +28,39 @@ pub const ALERT_VALIDITY_MS: i64 = 240_000;
 pub struct OutageDetector {
     had_quorum: bool,
     /// The number of checks without a quorum in the current outage; 0 outside an outage.
-    lost_checks: u32,
+    checks_without_quorum: u32,
     healthy_checks: u32,
 }
 
 impl OutageDetector {
-    /// Records the result of a check. Call this once per [`CHECK_INTERVAL`].
+    /// Records whether a periodic check found a quorum. Call this once per [`CHECK_INTERVAL`].
     pub fn record_quorum_check(&mut self, has_quorum: bool) {
         self.healthy_checks = if has_quorum { self.healthy_checks.saturating_add(1) } else { 0 };
-        self.lost_checks = if self.healthy_checks >= RECOVER_AFTER_CHECKS {
+        self.checks_without_quorum = if self.healthy_checks >= RECOVER_AFTER_CHECKS {
             0
         } else {
-            self.lost_checks.saturating_add(u32::from(!has_quorum))
+            self.checks_without_quorum.saturating_add(u32::from(!has_quorum))
         };
         if has_quorum && !std::mem::replace(&mut self.had_quorum, true) {
-            self.lost_checks = 0;
+            self.checks_without_quorum = 0;
         }
     }
 
     /// Returns the number of checks without a quorum in the current outage, or 0 outside an outage.
-    pub fn lost_checks(&self) -> u32 {
-        self.lost_checks
+    pub fn checks_without_quorum(&self) -> u32 {
+        self.checks_without_quorum
     }
 
     /// Returns whether the last check found no quorum, and the outage has lasted long enough for the
     /// alert to fire.
-    pub fn should_fire(&self) -> bool {
+    pub fn should_fire_quorum_alert(&self) -> bool {
         self.healthy_checks == 0
-            && self.lost_checks >= if self.had_quorum { FIRE_AFTER_CHECKS } else { STARTUP_FIRE_AFTER_CHECKS }
+            && self.checks_without_quorum
+                >= if self.had_quorum { FIRE_AFTER_CHECKS } else { STARTUP_FIRE_AFTER_CHECKS }
     }
 }
 
-/// The quorums that a node has found lost.
+/// Describes which Raft groups have lost their quorum, as seen by one node.
 #[derive(Clone, Copy, Debug)]
 pub struct QuorumLoss<'a> {
     /// Whether the meta group still has a quorum.
@@ -68,7 +69,7 @@ pub struct QuorumLoss<'a> {
     pub lost_shards: usize,
     /// The names of the storage nodes that the node cannot reach.
     pub unreachable: &'a [String],
-    /// The name of the node.
+    /// The name of the node that raises the alert.
     pub node: &'a str,
 }
 
@@ -108,7 +109,7 @@ mod tests {
         let mut detector = OutageDetector::default();
         let mut state_after = |checks: u32, has_quorum: bool| {
             (0..checks).for_each(|_| detector.record_quorum_check(has_quorum));
-            (detector.should_fire(), detector.lost_checks > 0)
+            (detector.should_fire_quorum_alert(), detector.checks_without_quorum > 0)
         };
 
         assert_eq!(state_after(STARTUP_FIRE_AFTER_CHECKS - 1, false), (false, true));

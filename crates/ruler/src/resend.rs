@@ -50,8 +50,8 @@ impl RunningGroup {
         let mut overdue = Vec::new();
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
             let state = &mut state.lock().0;
-            // Use the last evaluation time, not the current time, so that a later resolution by
-            // another node takes precedence.
+            // Stamp resent alerts with the last evaluation time, not the current time, so that a
+            // later resolution by another node takes precedence.
             let evaluated_at =
                 if rule.is_global { state.last_eval_time } else { self.evaluated_at.load(Ordering::Relaxed) };
             for (labels, alert) in &mut state.alerts {
@@ -77,7 +77,7 @@ impl RunningGroup {
                         .clone()
                         .map(|evidence| Evidence { is_current: false, ..evidence }),
                 };
-                overdue.push(self.prepare_outgoing_alert(outgoing, &template_env));
+                overdue.push(self.add_tenant_and_external_labels(outgoing, &template_env));
             }
         }
         overdue

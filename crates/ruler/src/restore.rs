@@ -73,7 +73,8 @@ pub struct GroupState {
     pub removed_rule_series: BTreeSet<Labels>,
     /// The time of the last evaluation, in ms.
     pub last_eval_time: Option<i64>,
-    /// The evaluation time whose alerts could not be read when the group was taken over.
+    /// The evaluation time whose alert state this node failed to read when it took over the rule
+    /// group.
     pub unread_eval_time: Option<i64>,
 }
 
@@ -87,7 +88,7 @@ impl GroupState {
 
     /// Carries the state over from group `old` to group `new` on a reload. Rules are matched by
     /// name and labels, and by their order where several are alike.
-    pub fn carry_over_on_reload(mut self, old: &Group, new: &Group) -> Self {
+    pub fn carry_rule_state_over_reload(mut self, old: &Group, new: &Group) -> Self {
         let mut old_states: Vec<Option<RuleState>> = self.rules.drain(..).map(Some).collect();
         let restored = old_states.iter().flatten().all(|state| state.restored);
         let take = |rule: &Rule| {

@@ -28,11 +28,11 @@ const RESUME_TIMEOUT: i64 = 30_000;
 impl RunningGroup {
     /// Rebuilds the state of the rules after the evaluation at `last_eval_time`, which another node
     /// or an earlier run of this node performed.
-    pub(crate) async fn resume_group_state(&self, last_eval_time: i64) {
+    pub(crate) async fn restore_rule_group_state(&self, last_eval_time: i64) {
         let group = &self.group;
         let shared = &self.shared;
         if group.aggregation.is_some() {
-            // An aggregation resumes from its checkpoint.
+            // A stream aggregation resumes from its own checkpoint instead.
             return;
         }
         #[cfg(feature = "seeded_bugs")]
@@ -51,7 +51,8 @@ impl RunningGroup {
             .await
         {
             Ok(samples) => (samples, None),
-            // The group is being stopped. If a reload replaces it, the new group reads the alerts.
+            // The rule group is being stopped. If a reload replaces it, the new group reads the
+            // alerts.
             Err(_) if self.stop.is_cancelled() => return,
             Err(error) => {
                 tracing::error!(group = %group.name, %error, "failed to read the group's alerts; retrying before each evaluation");
@@ -77,7 +78,8 @@ impl RunningGroup {
             claimed_at: shared.clock.monotonic_time(),
         };
         let rules = group.rules.iter().zip(self.read_keep_firing_alerts(last_eval_time));
-        let rules = rules.map(|(rule, kept)| self.resume_rule(rule, kept, &alert_samples, due));
+        let rules = rules
+            .map(|(rule, kept)| self.restore_rule_state_by_reevaluation(rule, kept, &alert_samples, due));
         let (rules, reports): (Vec<_>, Vec<_>) = join_all(rules).await.into_iter().unzip();
         self.set_state(GroupState {
             rules,
@@ -86,7 +88,8 @@ impl RunningGroup {
             ..GroupState::default()
         });
 
-        // Show the same health and last evaluation as the previous owner did.
+        // Show the same rule health and last evaluation as the node that evaluated the group
+        // before.
         for (rule, report) in self.rules.iter().zip(reports) {
             rule.lock().1 = report;
         }
@@ -96,7 +99,7 @@ impl RunningGroup {
 
     /// Rebuilds the state of one rule by repeating its last evaluation. `kept` are its alerts that
     /// fire only because of `keep_firing_for`.
-    async fn resume_rule(
+    async fn restore_rule_state_by_reevaluation(
         &self,
         rule: &Rule,
         kept: BTreeMap<Labels, Alert>,
@@ -107,7 +110,7 @@ impl RunningGroup {
         let last_eval_time = due.eval_time;
         let _permit = self.shared.eval_permits.request_permit(&group.tenant).wait_until_granted().await;
         let template_env = Arc::clone(&self.shared.template_env.read());
-        let mut stored_state = state_from_alert_series(group, rule, last_eval_time, alert_samples);
+        let mut stored_state = rule_state_from_alert_series(group, rule, last_eval_time, alert_samples);
         stored_state.alerts.extend(kept);
 
         let evaluated = async {
@@ -118,11 +121,12 @@ impl RunningGroup {
             let first_outcome =
                 self.compute_rule_outcome(rule, &stored_state, due, &template_env, (&result, None)).await?;
 
-            let lost = alerts_owned_by_rule(group, rule, alert_samples)
-                .filter(|labels| !is_alert_reproduced(labels, &stored_state, &first_outcome.state));
+            let lost = alerts_owned_by_rule(group, rule, alert_samples).filter(|labels| {
+                !is_alert_reproduced_by_reevaluation(labels, &stored_state, &first_outcome.state)
+            });
             let original_len = result.len();
-            // Add placeholders without a value, so that the next evaluation resolves these alerts
-            // and marks their series stale.
+            // Add NaN placeholder samples for the stored alerts that the re-evaluation did not
+            // produce, so that the next evaluation resolves them and marks their series stale.
             result.extend(lost.map(|labels| Sample { labels, value: SampleValue::Float(f64::NAN) }));
             if result.len() == original_len {
                 Ok(first_outcome)
@@ -133,7 +137,7 @@ impl RunningGroup {
 
         let (state, error) = match evaluated.await {
             Ok(Outcome { error: Some(error), .. }) | Err(error) => (stored_state, error),
-            Ok(outcome) => (merge_resumed_state(&stored_state, outcome), String::new()),
+            Ok(outcome) => (merge_stored_and_reevaluated_rule_state(&stored_state, outcome), String::new()),
         };
         let health = if error.is_empty() { Health::Ok } else { Health::Err };
         (state, EvaluationReport { health, error, started_at: last_eval_time, duration: Duration::ZERO })
@@ -142,12 +146,12 @@ impl RunningGroup {
     /// Resumes a group after an outage that is too long to continue from `last_eval_time`. Restores
     /// only the alerts whose `keep_firing_for` outlasts the outage, and global alerts, which may
     /// have kept firing in other regions.
-    pub(crate) async fn resume_after_long_outage(&self, last_eval_time: i64, outage_ms: i64) {
+    pub(crate) async fn restore_alerts_after_long_outage(&self, last_eval_time: i64, outage_ms: i64) {
         let mut state = GroupState::new(&self.group, false);
         let is_kept =
             |rule: &Rule| rule.keep_firing_for() > outage_ms || rule.is_global && rule.is_alerting();
         if self.group.rules.iter().any(is_kept) {
-            self.resume_group_state(last_eval_time).await;
+            self.restore_rule_group_state(last_eval_time).await;
             for ((rule, new), old) in
                 self.group.rules.iter().zip(&mut state.rules).zip(self.snapshot_state().rules)
             {
@@ -162,7 +166,7 @@ impl RunningGroup {
         self.set_state(state);
     }
 
-    /// Retries reading the firing alerts that [`RunningGroup::resume_group_state`] could not read,
+    /// Retries reading the firing alerts that [`RunningGroup::restore_rule_group_state`] could not read,
     /// so that they do not become pending again.
     pub(crate) async fn retry_restoring_firing_alerts(&self) {
         let Some(last_eval_time) = self.group_state.lock().0.unread_eval_time else { return };
@@ -172,7 +176,7 @@ impl RunningGroup {
 
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
             let mut stored_alerts =
-                state_from_alert_series(&self.group, rule, last_eval_time, &alert_samples).alerts;
+                rule_state_from_alert_series(&self.group, rule, last_eval_time, &alert_samples).alerts;
             let current_alerts = &mut state.lock().0.alerts;
             for labels in alerts_owned_by_rule(&self.group, rule, &alert_samples) {
                 let is_new =
@@ -195,8 +199,10 @@ impl RunningGroup {
     ) -> Result<Vec<LastSample>, Failure> {
         let Some(matchers) = alert_series_matchers(&self.group) else { return Ok(Vec::new()) };
         let timestamp = last_eval_time - self.group.query_offset;
-        let range = TimeRange::closed(timestamp - self.shared.settings.outage_tolerance, timestamp);
-        let read = || self.shared.queries.last_samples(&self.group.tenant, matchers.clone(), range);
+        let range =
+            TimeRange::from_inclusive_bounds(timestamp - self.shared.settings.outage_tolerance, timestamp);
+        let read =
+            || self.shared.queries.query_last_sample_per_series(&self.group.tenant, matchers.clone(), range);
         self.retry_until_deadline(deadline, None, read).await
     }
 }
@@ -250,7 +256,11 @@ pub(crate) fn alerts_owned_by_rule(
 /// Returns whether repeating the last evaluation produced this alert, or the alert has a
 /// `keep_firing_for` record. If not, the expression has changed, samples arrived late, or the alert
 /// belongs to another rule of the same name.
-fn is_alert_reproduced(labels: &Labels, stored_state: &RuleState, reevaluated: &RuleState) -> bool {
+fn is_alert_reproduced_by_reevaluation(
+    labels: &Labels,
+    stored_state: &RuleState,
+    reevaluated: &RuleState,
+) -> bool {
     let is_kept =
         |state: &RuleState| state.alerts.get(labels).is_some_and(|alert| alert.keep_firing_since.is_some());
     let is_active = reevaluated.alerts.get(labels).is_some_and(|alert| alert.state != AlertState::Inactive);
@@ -259,7 +269,7 @@ fn is_alert_reproduced(labels: &Labels, stored_state: &RuleState, reevaluated: &
 
 /// Rebuilds the alerts of `rule` after the evaluation at `last_eval_time`, as far as the stored
 /// alert series show them.
-pub(crate) fn state_from_alert_series(
+pub(crate) fn rule_state_from_alert_series(
     group: &Group,
     rule: &Rule,
     last_eval_time: i64,
@@ -310,13 +320,14 @@ pub(crate) fn state_from_alert_series(
 
 /// Returns the state of a rule after its last evaluation, from the state that was read from storage
 /// and the outcome of repeating that evaluation.
-fn merge_resumed_state(stored_state: &RuleState, outcome: Outcome) -> RuleState {
+fn merge_stored_and_reevaluated_rule_state(stored_state: &RuleState, outcome: Outcome) -> RuleState {
     let mut state = outcome.state;
     // Drops the alerts that repeating the evaluation did not produce, which belong to another rule
     // of the same name, and the inactive alerts, which had already resolved.
     let reevaluated = state.clone();
     state.alerts.retain(|labels, alert| {
-        alert.state != AlertState::Inactive && is_alert_reproduced(labels, stored_state, &reevaluated)
+        alert.state != AlertState::Inactive
+            && is_alert_reproduced_by_reevaluation(labels, stored_state, &reevaluated)
     });
 
     let is_foreign = |series: &Labels| {

@@ -46,7 +46,8 @@ pub struct Group {
     pub limit: usize,
     /// The rules, in file order.
     pub rules: Arc<[Rule]>,
-    /// The batches of rules, in the order of their evaluation.
+    /// The group's rules, split into batches whose rules can be evaluated concurrently, in
+    /// evaluation order.
     pub(crate) batches: Vec<Batch>,
     /// The stream aggregation that is evaluated instead of the rules, if any.
     pub(crate) aggregation: Option<Arc<crate::Aggregation>>,
@@ -128,7 +129,7 @@ impl Rule {
     }
 
     /// Returns the labels of the series that the rule records for a result sample with `labels`.
-    pub fn recorded_labels(&self, labels: &Labels) -> Result<Labels, String> {
+    pub fn recording_rule_output_labels(&self, labels: &Labels) -> Result<Labels, String> {
         let mut builder = LabelsBuilder::from_labels(&self.inherited_labels(labels));
         builder.set(METRIC_NAME, &self.name);
         for (name, text) in &self.labels {
@@ -231,7 +232,7 @@ impl Group {
 
     /// Returns this group with its [`Group::source`] set to `source`.
     #[must_use]
-    pub fn with_source(self, source: String) -> Self {
+    pub fn with_rule_file_id(self, source: String) -> Self {
         Self { source, ..self }
     }
 
@@ -270,7 +271,7 @@ impl Group {
         // type or field names.
         let fields =
             (&self.source, &self.name, self.interval, self.query_offset, self.limit, Vec::from_iter(rules));
-        let aggregation = self.aggregation.as_ref().map(|spec| spec.content_digest_text());
+        let aggregation = self.aggregation.as_ref().map(|spec| spec.settings_text_for_group_digest());
         let partial = if self.scope == RuleScope::Partial { "partial" } else { "" };
         Labels::empty()
             .with_label("group", &format!("{fields:?}{partial}{}", aggregation.unwrap_or_default()))
@@ -332,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_of_a_group_is_stable() {
+    fn rule_group_content_digest_is_stable() {
         let text = "groups: [{name: g, limit: 3, rules: [{record: r, expr: up, labels: {a: b}}, \
             {alert: A, expr: up, for: 1s, keep_firing_for: 2s, annotations: {c: d}}]}]";
         let options = ParseOptions::default();

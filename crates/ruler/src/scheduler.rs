@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::assignment::{Progress, progress_key};
+use crate::assignment::{Progress, rule_group_progress_key};
 use crate::group::{DueEvaluation, RunningGroup};
 use crate::rule::Group;
 
@@ -29,16 +29,17 @@ const HANDOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The position in a group's schedule at which a node starts evaluating the group.
 struct StartPoint {
-    /// The group's progress as read from the coordination store.
+    /// The rule group's last claimed evaluation, as read from the coordination store.
     progress: Option<Progress>,
     /// The time of the first evaluation to run, in ms.
     eval_time: i64,
-    /// The first evaluation time that was still in the future at the takeover. Earlier ones are
-    /// caught up in order.
+    /// The first evaluation time that was still in the future when this node took the rule group
+    /// over. Earlier, missed evaluations are run in order.
     first_future_time: i64,
 }
 
-/// The outcome of claiming an evaluation time.
+/// The outcome of a node's attempt to claim one evaluation of a rule group for itself in the
+/// coordination store.
 enum Claim {
     Acquired,
     /// Another node has taken the group over, or this node is shutting down.
@@ -52,13 +53,13 @@ enum Claim {
 impl RunningGroup {
     /// Evaluates the group whenever this node owns it, until the group is stopped. Returns only
     /// between two evaluations.
-    pub(crate) async fn evaluate_while_owned(self: Arc<Self>) {
+    pub(crate) async fn evaluate_rule_group_while_owner(self: Arc<Self>) {
         let id = self.group.id_hash();
         let local_peer = self.shared.coordination.local_peer();
         let mut roster = self.shared.roster.subscribe();
         while !self.stop.is_cancelled() {
             let ownership = async {
-                self.hand_over_to_owner().await;
+                self.hand_over_rule_group().await;
                 roster.wait_for(|roster| roster.is_owned_by(id, local_peer)).await.is_ok()
             };
             tokio::select! {
@@ -66,7 +67,7 @@ impl RunningGroup {
                 () = self.stop.cancelled() => return,
             }
 
-            let Some(start) = self.take_over().await else { continue };
+            let Some(start) = self.take_over_rule_group().await else { continue };
             self.init_metrics();
             self.is_evaluated_locally.store(true, Ordering::Relaxed);
             tokio::select! {
@@ -87,8 +88,8 @@ impl RunningGroup {
         self.shared.roster.borrow().is_owned_by(self.group.id_hash(), self.shared.coordination.local_peer())
     }
 
-    fn read_progress(&self) -> Option<Progress> {
-        let key = progress_key(self.group.id_hash());
+    fn read_evaluation_progress(&self) -> Option<Progress> {
+        let key = rule_group_progress_key(self.group.id_hash());
         match self.shared.coordination.get(&key) {
             Ok(value) => value.as_deref().and_then(Progress::decode),
             Err(error) => {
@@ -98,15 +99,15 @@ impl RunningGroup {
         }
     }
 
-    /// Determines where to continue the group, and rebuilds its state if needed. Returns `None` if
-    /// another node owns the group after all.
-    async fn take_over(&self) -> Option<StartPoint> {
+    /// Determines the evaluation time at which this node continues the rule group, and rebuilds the
+    /// group's state if needed. Returns `None` if another node owns the group after all.
+    async fn take_over_rule_group(&self) -> Option<StartPoint> {
         let group = &self.group;
         let clock = &self.shared.clock;
         let mut changes = self.shared.coordination.watch_changes();
         loop {
             changes.borrow_and_update();
-            let stored_progress = self.read_progress();
+            let stored_progress = self.read_evaluation_progress();
             let first_future_time = group.eval_time_at_or_before(clock.now_ms()) + group.interval;
             let fresh_start =
                 StartPoint { progress: stored_progress, eval_time: first_future_time, first_future_time };
@@ -116,7 +117,7 @@ impl RunningGroup {
             if progress.is_claimed_by(local_peer) && self.last_eval_time() == Some(progress.eval_time) {
                 // The group's state is still in this node's memory, either after a reload or
                 // because the group was assigned to another node only briefly.
-                return Some(self.plan_catch_up(
+                return Some(self.plan_evaluation_catch_up(
                     group.eval_time_at_or_before(progress.eval_time) + group.interval,
                     stored_progress,
                     first_future_time,
@@ -125,7 +126,7 @@ impl RunningGroup {
 
             let (live_since, is_claimant_live) = {
                 let roster = self.shared.roster.borrow();
-                (roster.earliest_live_since(), roster.is_claimant_live(&progress))
+                (roster.oldest_node_live_since_ms(), roster.is_claimant_live(&progress))
             };
             if is_claimant_live && !progress.is_done && !progress.is_claimed_by(local_peer) {
                 tokio::select! {
@@ -144,7 +145,7 @@ impl RunningGroup {
             let had_live_peer = first_missed > live_since;
             let last_eval_time = first_missed - group.interval;
             if !had_live_peer && first_future_time - first_missed > SHORT_OUTAGE {
-                self.resume_after_long_outage(last_eval_time, first_future_time - first_missed).await;
+                self.restore_alerts_after_long_outage(last_eval_time, first_future_time - first_missed).await;
                 return Some(fresh_start);
             }
 
@@ -156,7 +157,7 @@ impl RunningGroup {
                 tracing::info!(group = %group.name, file = %group.file, slot = first_missed, "resuming the rule group on this node");
             }
             if !has_state {
-                self.resume_group_state(last_eval_time).await;
+                self.restore_rule_group_state(last_eval_time).await;
             }
 
             if !had_live_peer {
@@ -168,13 +169,13 @@ impl RunningGroup {
                 }
                 return Some(fresh_start);
             }
-            return Some(self.plan_catch_up(first_missed, stored_progress, first_future_time));
+            return Some(self.plan_evaluation_catch_up(first_missed, stored_progress, first_future_time));
         }
     }
 
     /// Returns the start point for catching up: `first_missed`, or a later time if too many
     /// evaluations were missed. Counts the skipped evaluations as missed.
-    fn plan_catch_up(
+    fn plan_evaluation_catch_up(
         &self,
         first_missed: i64,
         progress: Option<Progress>,
@@ -217,7 +218,7 @@ impl RunningGroup {
                 progress.is_some_and(|progress| progress.eval_time == eval_time && !progress.is_done);
             let retry_until = eval_time.max(clock.now_ms()) + interval;
             let claimed_at = clock.monotonic_time();
-            match self.claim_unless_in_outage(&mut progress, eval_time, retry_until).await {
+            match self.claim_evaluation_unless_ingestion_outage(&mut progress, eval_time, retry_until).await {
                 Claim::Acquired => {
                     if skipped > 0 {
                         let Group { file, name, .. } = &self.group;
@@ -253,15 +254,16 @@ impl RunningGroup {
             }
 
             let next = eval_time + interval;
-            // Evaluations that become due during a catch-up are caught up too. Otherwise, allow a
-            // small lag so that an occasional slow evaluation leaves no gap.
+            // While missed evaluations are being made up, those that become due meanwhile are run
+            // too. Otherwise, allow a small lag so that an occasional slow evaluation leaves no
+            // gap.
             let max_lag = if next < first_future_time + MAX_CATCH_UP_EVALS * interval {
                 MAX_CATCH_UP_EVALS
             } else {
                 MAX_LAG_INTERVALS
             };
-            // Slow global groups do not catch up: a region that is slow now is slow for past times
-            // too, and alerts must reflect the present.
+            // A slow rule group that queries several regions skips missed evaluations: a region
+            // that is slow now is slow for past times too, and alerts must reflect the present.
             let waited = clock.monotonic_time().saturating_sub(claimed_at).as_millis() as i64;
             let max_lag = if !global_rules.is_empty() && waited > interval / 4 { 0 } else { max_lag };
             eval_time = next.max(self.group.eval_time_at_or_before(clock.now_ms()) - max_lag * interval);
@@ -281,12 +283,12 @@ impl RunningGroup {
     /// wrong value.
     pub(crate) async fn is_in_ingestion_outage(&self, eval_time: i64) -> bool {
         self.shared.clock.now_ms() - eval_time > CATCH_UP_THRESHOLD
-            && !self.shared.coordination.was_ingesting(eval_time).await
+            && !self.shared.coordination.was_cluster_ingesting_at(eval_time).await
     }
 
     /// Claims `eval_time` unless it fell into an ingestion outage. Checks again afterwards, because
     /// the claim may have waited for an outage to end.
-    async fn claim_unless_in_outage(
+    async fn claim_evaluation_unless_ingestion_outage(
         &self,
         progress: &mut Option<Progress>,
         eval_time: i64,
@@ -313,8 +315,9 @@ impl RunningGroup {
         let claim = Progress::new(eval_time, shared.coordination.local_peer());
         loop {
             let result = tokio::select! {
-                result = self.compare_and_set_progress(*progress, Some(claim)) => result,
-                // If the write was committed anyway, the next owner completes the evaluation.
+                result = self.compare_and_set_evaluation_progress(*progress, Some(claim)) => result,
+                // If the claim was committed despite the shutdown, the rule group's next owner
+                // completes the evaluation.
                 () = shared.shutdown.cancelled() => return Claim::Lost,
             };
 
@@ -344,7 +347,7 @@ impl RunningGroup {
 
     /// Returns whether this node still holds the claim on the evaluation. A frozen process may have
     /// missed a takeover, so a slow evaluation is claimed again before its effects are applied.
-    pub(crate) async fn confirm_claim(&self, due: &mut DueEvaluation) -> bool {
+    pub(crate) async fn confirm_evaluation_claim(&self, due: &mut DueEvaluation) -> bool {
         let now = self.shared.clock.monotonic_time();
         if now.saturating_sub(due.claimed_at) < TAKEOVER_AFTER {
             return true;
@@ -354,7 +357,7 @@ impl RunningGroup {
         matches!(self.claim_evaluation(&mut progress, due.eval_time, due.retry_until).await, Claim::Acquired)
     }
 
-    async fn compare_and_set_progress(
+    async fn compare_and_set_evaluation_progress(
         &self,
         expected: Option<Progress>,
         new_progress: Option<Progress>,
@@ -362,7 +365,11 @@ impl RunningGroup {
         let bytes = |progress: Option<Progress>| progress.map(|progress| progress.encode());
         self.shared
             .coordination
-            .compare_and_set(progress_key(self.group.id_hash()), bytes(expected), bytes(new_progress))
+            .compare_and_set(
+                rule_group_progress_key(self.group.id_hash()),
+                bytes(expected),
+                bytes(new_progress),
+            )
             .await
     }
 
@@ -376,19 +383,23 @@ impl RunningGroup {
             ..claimed.filter(|claimed| self.last_eval_time() == Some(claimed.eval_time))?
         };
         tracing::debug!(group = %self.group.name, slot = done.eval_time, "evaluation finished");
-        match tokio::time::timeout(PROGRESS_WRITE_TIMEOUT, self.compare_and_set_progress(claimed, Some(done)))
-            .await
+        match tokio::time::timeout(
+            PROGRESS_WRITE_TIMEOUT,
+            self.compare_and_set_evaluation_progress(claimed, Some(done)),
+        )
+        .await
         {
             Ok(Ok(true)) => Some(done),
-            // The next claim reveals whether this progress write was committed.
+            // Whether the completion was recorded is unknown until this node claims the next
+            // evaluation.
             _ => claimed,
         }
     }
 
-    /// Releases this node's unfinished claim, so that the group's new owner does not wait for it.
-    /// Returns once that owner has taken over, because this node's last writes may become visible
-    /// late.
-    pub(crate) async fn hand_over_to_owner(&self) {
+    /// Releases this node's claim on an unfinished evaluation, so that the rule group's new owner
+    /// does not wait for it. Returns once that owner has taken over, because this node's last
+    /// writes may become visible late.
+    pub(crate) async fn hand_over_rule_group(&self) {
         let id = self.group.id_hash();
         let local_peer = self.shared.coordination.local_peer();
         let mut roster = self.shared.roster.subscribe();
@@ -399,18 +410,19 @@ impl RunningGroup {
             else {
                 return;
             };
-            let Some(progress) = self.read_progress().filter(|progress| !progress.is_claimed_by(owner))
+            let Some(progress) =
+                self.read_evaluation_progress().filter(|progress| !progress.is_claimed_by(owner))
             else {
                 return;
             };
 
             if progress.is_claimed_by(local_peer) && !progress.is_done {
                 let is_done = self.last_eval_time() == Some(progress.eval_time);
-                // Incarnation 0 matches no process, so an interrupted evaluation has no live
-                // claimant and the next owner completes it.
+                // No process has the incarnation number 0, so the interrupted evaluation appears to
+                // be claimed by a dead process, and the rule group's next owner completes it.
                 let incarnation = if is_done { progress.incarnation } else { 0 };
                 if let Err(error) = self
-                    .compare_and_set_progress(
+                    .compare_and_set_evaluation_progress(
                         Some(progress),
                         Some(Progress { is_done, incarnation, ..progress }),
                     )
@@ -420,16 +432,16 @@ impl RunningGroup {
                 }
             }
 
-            // Wait for a change of the live nodes or their groups, but no longer than the poll
-            // interval.
+            // Wait for a change of the live nodes or of the rule groups that they have loaded, but
+            // no longer than the poll interval.
             let _ = tokio::time::timeout(HANDOVER_POLL_INTERVAL, roster.changed()).await;
         }
     }
 
-    /// Deletes the progress of a group that no node has loaded any more.
-    pub(crate) async fn delete_progress(&self) {
-        let Some(progress) = self.read_progress() else { return };
-        if let Err(error) = self.compare_and_set_progress(Some(progress), None).await {
+    /// Deletes the stored evaluation progress of a rule group that no node has loaded any more.
+    pub(crate) async fn delete_evaluation_progress(&self) {
+        let Some(progress) = self.read_evaluation_progress() else { return };
+        if let Err(error) = self.compare_and_set_evaluation_progress(Some(progress), None).await {
             tracing::info!(group = %self.group.name, %error, "failed to delete the state of a removed rule group");
         }
     }

@@ -61,8 +61,9 @@ struct World {
     clock: Arc<RuntimeClock>,
     /// The simulated latency of every query.
     query_latency: Mutex<Duration>,
-    /// An injected fault: the node whose progress writes get no response, the suffix of the
-    /// affected values, and whether the writes are committed anyway.
+    /// An injected fault: the node that gets no response when it writes rule evaluation progress to
+    /// the coordination store, the suffix of the affected values, and whether the writes are
+    /// committed anyway.
     lost_response: Mutex<Option<(u64, &'static str, bool)>>,
     /// The period in which the cluster accepted no samples, in ms.
     outage: Mutex<Range<i64>>,
@@ -101,7 +102,7 @@ impl Queries for World {
         })
     }
 
-    fn last_samples<'a>(
+    fn query_last_sample_per_series<'a>(
         &'a self,
         _: &'a TenantId,
         matchers: Vec<Matcher>,
@@ -225,11 +226,11 @@ impl CoordinationStore for NodeCoordination {
         self.0.version.subscribe()
     }
 
-    fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool> {
+    fn was_cluster_ingesting_at(&self, at: i64) -> BoxFuture<'_, bool> {
         Box::pin(async move { !self.0.outage.lock().contains(&at) })
     }
 
-    fn fetch_group_views(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn fetch_rule_group_statuses(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let views = self.0.managers.lock().get(&peer.node).map(|manager| manager.encode_owned_group_views());
         Box::pin(async move { views.ok_or_else(|| Failure::unavailable("gone", SECOND)) })
     }
@@ -284,7 +285,7 @@ impl World {
         let file = crate::parse_rule_file(rules, false, &ParseOptions::default()).unwrap();
         let defaults = Defaults { interval: 5_000, query_offset: 0 };
         let groups = Group::from_rule_file("f", &file, defaults, &ParseOptions::default()).unwrap();
-        manager.apply_groups(groups, TemplateEnvironment::default()).await;
+        manager.replace_running_rule_groups(groups, TemplateEnvironment::default()).await;
     }
 
     /// Removes a node from the live peers, as when the others detect its failure.
@@ -295,13 +296,13 @@ impl World {
 
     /// Returns the timestamps at which `series` has samples, each with the number of times it was
     /// written.
-    fn writes_of_series(&self, series: &str) -> Vec<(i64, usize)> {
+    fn series_write_counts_by_timestamp(&self, series: &str) -> Vec<(i64, usize)> {
         let written = self.write_counts.lock();
         written.iter().filter(|((name, _), _)| name == series).map(|((_, at), times)| (*at, *times)).collect()
     }
 }
 
-fn evaluating_nodes(managers: &[Arc<Manager>]) -> Vec<usize> {
+fn nodes_evaluating_rule_groups(managers: &[Arc<Manager>]) -> Vec<usize> {
     let running = |manager: &Arc<Manager>| {
         manager.running_groups_for_tests().iter().any(|g| g.is_evaluated_locally.load(Ordering::Relaxed))
     };
@@ -316,7 +317,7 @@ groups:
   - {alert: A, expr: x > 0, for: 40s, annotations: {i: 'of {{ $labels.i }}'}}
 ";
 
-fn assert_no_gap(writes: &[(i64, usize)], interval: i64) {
+fn assert_no_gap_between_samples(writes: &[(i64, usize)], interval: i64) {
     for pair in writes.windows(2) {
         assert_eq!(pair[1].0 - pair[0].0, interval, "{writes:?}");
     }
@@ -331,7 +332,7 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
     }
     sleep(SECOND * 22).await;
 
-    let owner = evaluating_nodes(&nodes);
+    let owner = nodes_evaluating_rule_groups(&nodes);
     assert_eq!(owner.len(), 1, "{owner:?}");
     let views = nodes[owner[0]].cluster_group_views().await;
     assert_eq!(views.0[0].rules[1].alerting.as_ref().unwrap().alerts.len(), 1);
@@ -343,10 +344,10 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
     sleep(SECOND * 12).await;
     world.remove_peer(owner[0] as u64);
     sleep(SECOND * 30).await;
-    assert_eq!(evaluating_nodes(&nodes).len(), 1);
-    let writes = world.writes_of_series(r#"r{i="1"}"#);
+    assert_eq!(nodes_evaluating_rule_groups(&nodes).len(), 1);
+    let writes = world.series_write_counts_by_timestamp(r#"r{i="1"}"#);
     assert!(writes.len() >= 12 && writes.iter().all(|(_, times)| *times == 1), "{writes:?}");
-    assert_no_gap(&writes, 5_000);
+    assert_no_gap_between_samples(&writes, 5_000);
 
     // The alert fires at the same time as it would without the failover, and has the correct start
     // time.
@@ -358,7 +359,7 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
     assert_eq!(alert.annotations.get("i"), Some("of 1"));
 
     // An alert that fired before a failover is resolved by the next owner.
-    let last = evaluating_nodes(&nodes)[0];
+    let last = nodes_evaluating_rule_groups(&nodes)[0];
     nodes.remove(last).kill_for_tests();
     world.remove_peer(if owner[0] <= last { last as u64 + 1 } else { last as u64 });
 
@@ -412,9 +413,9 @@ async fn a_group_moves_to_a_new_node_without_a_gap() {
     assert_eq!(running(&nodes[0]), 12);
 
     for n in 0..12 {
-        let writes = world.writes_of_series(&format!("r{n}{{i=\"1\"}}"));
+        let writes = world.series_write_counts_by_timestamp(&format!("r{n}{{i=\"1\"}}"));
         assert!(writes.len() >= 12 && writes.iter().all(|(_, times)| *times == 1), "{writes:?}");
-        assert_no_gap(&writes, 5_000);
+        assert_no_gap_between_samples(&writes, 5_000);
     }
 }
 
@@ -441,7 +442,9 @@ async fn group_handover_succeeds_when_progress_writes_get_no_response() {
             sleep(SECOND * 21).await;
 
             let lags: Vec<_> = (0..12)
-                .map(|n| world.writes_of_series(&format!("r{n}{{i=\"1\"}}")).last().unwrap().0)
+                .map(|n| {
+                    world.series_write_counts_by_timestamp(&format!("r{n}{{i=\"1\"}}")).last().unwrap().0
+                })
                 .map(|last| world.clock.now_ms() - last)
                 .collect();
             assert!(lags.iter().all(|ms| *ms < 6_000), "{suffix} {is_committed} {keeps_groups}: {lags:?}");
@@ -457,12 +460,12 @@ async fn short_cluster_outage_keeps_alert_state_and_skips_missed_evaluations() {
 
     node.shutdown().await;
     world.remove_peer(0);
-    let writes_before_stop = world.writes_of_series(r#"r{i="1"}"#);
+    let writes_before_stop = world.series_write_counts_by_timestamp(r#"r{i="1"}"#);
     sleep(SECOND * 60).await;
     let node = world.start_node(0, 2, RULES).await;
     sleep(SECOND * 20).await;
 
-    let writes = world.writes_of_series(r#"r{i="1"}"#);
+    let writes = world.series_write_counts_by_timestamp(r#"r{i="1"}"#);
     assert!(writes[writes_before_stop.len()].0 - writes_before_stop.last().unwrap().0 > 55_000, "{writes:?}");
 
     // The alert fires after 40 s of uptime; the downtime does not count towards `for`.
@@ -478,7 +481,7 @@ async fn interrupted_evaluation_is_completed_by_the_next_owner() {
     let world = World::new();
     let mut nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
     sleep(SECOND * 11).await;
-    let owner = evaluating_nodes(&nodes)[0];
+    let owner = nodes_evaluating_rule_groups(&nodes)[0];
     let node = nodes.remove(owner);
     let group = node.running_groups_for_tests().remove(0);
     let interrupted_time = group.last_eval_time().unwrap() + 5_000;
@@ -487,17 +490,19 @@ async fn interrupted_evaluation_is_completed_by_the_next_owner() {
     // Simulate a crash after only the first of the two rules has written its series.
     let progress =
         Progress::new(interrupted_time, Peer { node: owner as u64, incarnation: 1, live_since: 0 });
-    world.table.lock().insert(progress_key(group.group.id_hash()), progress.encode());
+    world.table.lock().insert(rule_group_progress_key(group.group.id_hash()), progress.encode());
     world.write_counts.lock().insert((r#"r{i="1"}"#.into(), interrupted_time), 1);
     sleep(SECOND * 6).await;
     world.remove_peer(owner as u64);
     sleep(SECOND * 6).await;
 
-    let writes = world.writes_of_series(r#"r{i="1"}"#);
-    assert_no_gap(&writes, 5_000);
+    let writes = world.series_write_counts_by_timestamp(r#"r{i="1"}"#);
+    assert_no_gap_between_samples(&writes, 5_000);
     assert!(writes.contains(&(interrupted_time, 2)), "{writes:?}");
     assert!(
-        world.writes_of_series(r#"ALERTS_FOR_STATE{alertname="A", i="1"}"#).contains(&(interrupted_time, 1))
+        world
+            .series_write_counts_by_timestamp(r#"ALERTS_FOR_STATE{alertname="A", i="1"}"#)
+            .contains(&(interrupted_time, 1))
     );
     let view = nodes[0].local_group_views().remove(0);
     assert!(view.rules.iter().all(|rule| rule.last_error.is_empty()), "{view:?}");
@@ -508,7 +513,7 @@ async fn results_of_a_frozen_node_are_dropped_after_a_takeover() {
     let world = World::new();
     let nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
     sleep(SECOND * 52).await;
-    let owner = evaluating_nodes(&nodes)[0];
+    let owner = nodes_evaluating_rule_groups(&nodes)[0];
     assert_eq!(world.sent_alerts.lock().len(), 1);
 
     // Simulate a process that freezes during an evaluation, is considered dead, and wakes up later.
@@ -518,11 +523,11 @@ async fn results_of_a_frozen_node_are_dropped_after_a_takeover() {
     world.remove_peer(owner as u64);
     sleep(SECOND * 60).await;
 
-    assert_eq!(evaluating_nodes(&nodes), [1 - owner]);
+    assert_eq!(nodes_evaluating_rule_groups(&nodes), [1 - owner]);
     for series in [r#"r{i="1"}"#, r#"ALERTS_FOR_STATE{alertname="A", i="1"}"#] {
-        let writes = world.writes_of_series(series);
+        let writes = world.series_write_counts_by_timestamp(series);
         assert!(writes.len() >= 20 && writes.iter().all(|(_, times)| *times == 1), "{writes:?}");
-        assert_no_gap(&writes, 5_000);
+        assert_no_gap_between_samples(&writes, 5_000);
     }
 
     // The new owner resends the firing alert, and the node that woke up sends nothing.
@@ -560,7 +565,7 @@ async fn reload_just_after_a_start_still_resolves_alerts() {
 
     // The node has resumed the alert, but has not run an evaluation yet.
     sleep(Duration::from_millis(100)).await;
-    assert_eq!(evaluating_nodes(std::slice::from_ref(&node)), [0]);
+    assert_eq!(nodes_evaluating_rule_groups(std::slice::from_ref(&node)), [0]);
 
     let sent_before = world.sent_alerts.lock().len();
     world.reload_rules(&node, &RULES.replace("x > 0", "x < 0")).await;
@@ -575,7 +580,7 @@ async fn evaluations_that_become_due_during_a_catch_up_are_not_skipped() {
     let world = World::new();
     let mut nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
     sleep(SECOND * 11).await;
-    let owner = evaluating_nodes(&nodes)[0];
+    let owner = nodes_evaluating_rule_groups(&nodes)[0];
     nodes.remove(owner).kill_for_tests();
     sleep(SECOND * 41).await;
 
@@ -584,8 +589,8 @@ async fn evaluations_that_become_due_during_a_catch_up_are_not_skipped() {
     world.remove_peer(owner as u64);
     sleep(SECOND * 40).await;
 
-    let writes = world.writes_of_series(r#"r{i="1"}"#);
-    assert_no_gap(&writes, 5_000);
+    let writes = world.series_write_counts_by_timestamp(r#"r{i="1"}"#);
+    assert_no_gap_between_samples(&writes, 5_000);
     assert!(world.clock.now_ms() - writes.last().unwrap().0 < 7_000, "{writes:?}");
 }
 

@@ -10,7 +10,7 @@ use crate::{Group, Rule, TemplateText};
 /// The regions whose data a rule group reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleScope {
-    /// The group reads only this cluster.
+    /// The rule group reads only this cluster.
     Local,
     /// The group reads all regions, and fails if one is unavailable.
     Global,
@@ -22,7 +22,7 @@ impl Group {
     /// Converts a local group to `scope`. Outside the local scope, its rules get the global scope
     /// label.
     #[must_use]
-    pub fn with_scope(self, scope: RuleScope) -> Self {
+    pub fn with_region_scope(self, scope: RuleScope) -> Self {
         if scope == RuleScope::Local {
             return self;
         }
@@ -35,7 +35,7 @@ impl Group {
 
     /// Converts a local group to a global one for rule unit tests. Its output has no scope label,
     /// which is how global queries return it.
-    pub(crate) fn into_global_for_unit_tests(self) -> Self {
+    pub(crate) fn into_global_group_for_unit_tests(self) -> Self {
         Self {
             rules: self.rules.iter().map(|rule| Rule { is_global: true, ..rule.clone() }).collect(),
             ..self
@@ -103,7 +103,7 @@ mod tests {
         load_rule_groups_from_text(file, &text, defaults, &Default::default())
             .unwrap()
             .remove(0)
-            .with_scope(scope)
+            .with_region_scope(scope)
     }
 
     #[test]
@@ -111,14 +111,16 @@ mod tests {
         let eu = group_with_one_recording_rule("a.yml", "up", RuleScope::Global);
         let us = group_with_one_recording_rule("b.yml", "up", RuleScope::Partial);
         assert_eq!(eu.eval_time_at_or_before(1_000_000), us.eval_time_at_or_before(1_000_000));
-        let recorded = eu.rules[0].recorded_labels(&Labels::empty().with_label(REGION_LABEL, "ap")).unwrap();
+        let recorded = eu.rules[0]
+            .recording_rule_output_labels(&Labels::empty().with_label(REGION_LABEL, "ap"))
+            .unwrap();
         assert_eq!(
             Vec::from_iter(&recorded),
             [("__name__", "r"), ("__scope__", "global"), ("source_region", "ap")]
         );
         assert!(!is_global(
             &group_with_one_recording_rule("c.yml", "r", RuleScope::Local).rules[0]
-                .recorded_labels(&recorded)
+                .recording_rule_output_labels(&recorded)
                 .unwrap()
         ));
     }

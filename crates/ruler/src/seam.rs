@@ -18,8 +18,8 @@ use crate::scope::RuleScope;
 /// The result of one query of a batch, and its duration.
 pub type TimedQueryResult = (Result<Vec<Sample>, Failure>, Duration);
 
-/// The result of a global rule's query, and its region coverage. The unavailable regions are
-/// reported even after an error.
+/// The result of a rule's query across regions, and which regions it covers. The unavailable
+/// regions are reported even after an error.
 pub type RegionalResult = (Result<Vec<Sample>, Failure>, Coverage);
 
 /// A predicate that selects regions by the value of their region label.
@@ -31,8 +31,9 @@ pub type SeriesVisitor = Box<dyn FnMut(usize, &SeriesData) + Send>;
 /// The query engine of the ruler. A query reads all data or fails, because partial data would
 /// produce wrong series and alerts.
 pub trait Queries: Send + Sync {
-    /// Returns the engine for groups in this scope, or `None` to use `self`.
-    fn engine_for_scope(&self, _: RuleScope) -> Option<Arc<dyn Queries>> {
+    /// Returns the query engine for the rule groups of the given scope (local or global), or `None`
+    /// to use `self`.
+    fn query_engine_for_rule_scope(&self, _: RuleScope) -> Option<Arc<dyn Queries>> {
         None
     }
 
@@ -106,7 +107,7 @@ pub trait Queries: Send + Sync {
 
     /// Returns the last float sample in the range of every matching series, including staleness
     /// markers.
-    fn last_samples<'a>(
+    fn query_last_sample_per_series<'a>(
         &'a self,
         tenant: &'a TenantId,
         matchers: Vec<Matcher>,
@@ -133,10 +134,11 @@ pub trait CoordinationStore: Send + Sync {
     fn live_peers(&self) -> Vec<Peer>;
 
     /// Returns all entries whose key starts with `prefix`, from this node's possibly stale view of
-    /// the table.
+    /// the replicated key-value table.
     fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
 
-    /// Returns the value of `key`, from this node's possibly stale view of the table.
+    /// Returns the value of `key`, from this node's possibly stale view of the replicated key-value
+    /// table.
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure>;
 
     /// Changes the value of `key` from `expected` to `new_value`, where `None` means absent.
@@ -148,14 +150,15 @@ pub trait CoordinationStore: Send + Sync {
         new_value: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<bool, Failure>>;
 
-    /// Returns a counter that increases whenever the peers or the table may have changed.
+    /// Returns a counter that increases whenever the live peers or the replicated key-value table
+    /// may have changed.
     fn watch_changes(&self) -> watch::Receiver<u64>;
 
     /// Returns whether the cluster accepted samples at time `at` (ms), as far as this or another
     /// node has observed. If not, senders may still be buffering the samples of that time.
-    fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool>;
+    fn was_cluster_ingesting_at(&self, at: i64) -> BoxFuture<'_, bool>;
 
     /// Requests the status of the rule groups that `peer` evaluates, as encoded by
     /// [`crate::Manager::encode_owned_group_views`].
-    fn fetch_group_views(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    fn fetch_rule_group_statuses(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }

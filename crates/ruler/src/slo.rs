@@ -78,7 +78,7 @@ impl SloPeriod {
     }
 
     /// Formats the period as in Sloth's metric names: `1w`, `4w` or `30d`.
-    fn window_name(self) -> String {
+    fn to_duration_string(self) -> String {
         model::time::format_duration(self.as_millis())
     }
 }
@@ -136,7 +136,7 @@ impl Slo {
         }
 
         // Invalid queries are reported when the SLO is expanded to rules.
-        if let Ok((_, findings)) = self.indicator.normalize_for_window("5m", options) {
+        if let Ok((_, findings)) = self.indicator.normalize_slo_queries_for_window("5m", options) {
             let guards = findings.inventing_guards.iter();
             warnings.extend(
                 guards.map(|guard| format!("`{}` is ignored, since it would count as events", guard.text)),

@@ -24,20 +24,20 @@ const PRELUDE: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabel
 /// The limits for expanding one template. A million steps take about 100 ms.
 const LIMITS: Limits = Limits { steps: 1_000_000, output: 1 << 20 };
 
-static DATA: Kind = Kind::without_methods(
+static DATA: Kind = Kind::new_type_without_methods(
     "struct { Labels map[string]string; ExternalLabels map[string]string; ExternalURL string; Value interface {} }",
     false,
 );
-static SAMPLE: Kind = Kind::without_methods("*template.sample", false);
+static SAMPLE: Kind = Kind::new_type_without_methods("*template.sample", false);
 /// The template type of a histogram. The result of its `String` method is precomputed into a field
 /// of that name, which templates use like the method.
 static HISTOGRAM: Kind = Kind {
     string_method: Some(|histogram| {
-        histogram.field("String").and_then(Value::as_text).unwrap_or_default().to_owned()
+        histogram.get_struct_field("String").and_then(Value::as_text).unwrap_or_default().to_owned()
     }),
-    ..Kind::without_methods("*histogram.FloatHistogram", false)
+    ..Kind::new_type_without_methods("*histogram.FloatHistogram", false)
 };
-static RESULT: Kind = Kind::without_methods("template.queryResult", false);
+static RESULT: Kind = Kind::new_type_without_methods("template.queryResult", false);
 
 /// The results of template queries, by query text. Errors are human-readable messages.
 pub type TemplateQueryResults = BTreeMap<String, Result<Vec<Sample>, String>>;
@@ -77,8 +77,8 @@ impl TemplateEnvironment {
     /// Returns the value of `.` in the templates of the alert for `sample`.
     pub(crate) fn template_data(&self, sample: &Sample) -> Value {
         let fields = vec![
-            ("Labels", "", Value::string_map(&STRING_MAP, &sample.labels)),
-            ("ExternalLabels", "", Value::string_map(&STRING_MAP, &self.external_labels)),
+            ("Labels", "", Value::new_string_map(&STRING_MAP, &sample.labels)),
+            ("ExternalLabels", "", Value::new_string_map(&STRING_MAP, &self.external_labels)),
             ("ExternalURL", "", self.external_url.as_str().into()),
             ("Value", "", self.to_template_value(&sample.value)),
         ];
@@ -178,7 +178,7 @@ impl<'a> TemplateFunctions<'a> {
     }
 
     /// Returns the queries that templates requested, but that have no result yet.
-    pub(crate) fn into_missing_queries(self) -> BTreeSet<String> {
+    pub(crate) fn into_unresolved_template_queries(self) -> BTreeSet<String> {
         self.missing_queries.into_inner()
     }
 
@@ -195,7 +195,7 @@ impl<'a> TemplateFunctions<'a> {
             Value::new_struct(
                 &SAMPLE,
                 vec![
-                    ("Labels", "Labels", Value::string_map(&STRING_MAP, &sample.labels)),
+                    ("Labels", "Labels", Value::new_string_map(&STRING_MAP, &sample.labels)),
                     ("Value", "Value", value),
                 ],
             )
@@ -208,7 +208,7 @@ impl<'a> TemplateFunctions<'a> {
             return Ok(regex.clone());
         }
         // Charge the template's step budget, because compiling a large regex takes about 10 ms.
-        budget.charge_steps(20_000)?;
+        budget.charge_template_execution_steps(20_000)?;
         let regex = regexp::compile_unanchored(pattern).map_err(|error| error.0)?;
         self.regexes.borrow_mut().insert(pattern.to_owned(), regex.clone());
         Ok(regex)
@@ -247,7 +247,7 @@ impl Functions for TemplateFunctions<'_> {
         let text = |index: usize| arguments.get(index).and_then(Value::as_text).unwrap_or_default();
         let number = || humanize::to_float(arguments.first().unwrap_or(&Value::Nil));
         let label = |sample: &Value, name: &str| -> String {
-            let labels = sample.field("Labels").and_then(Value::entries);
+            let labels = sample.get_struct_field("Labels").and_then(Value::as_map_entries);
             labels.and_then(|labels| labels.get(name)).and_then(Value::as_text).unwrap_or_default().to_owned()
         };
         let sample = |index: usize| match arguments.get(index) {
@@ -258,12 +258,12 @@ impl Functions for TemplateFunctions<'_> {
 
         Ok(match name {
             "query" => self.lookup_query_result(text(0))?,
-            "first" => match arguments.first().and_then(Value::items) {
+            "first" => match arguments.first().and_then(Value::as_list_items) {
                 Some([first, ..]) => first.clone(),
                 _ => return Err("first() called on vector with no elements".into()),
             },
             "label" => label(sample(1)?, text(0)).into(),
-            "value" => sample(0)?.field("Value").cloned().unwrap_or_default(),
+            "value" => sample(0)?.get_struct_field("Value").cloned().unwrap_or_default(),
             "strvalue" => label(sample(0)?, "__value__").into(),
             "args" => {
                 let named =
@@ -282,7 +282,7 @@ impl Functions for TemplateFunctions<'_> {
             "tableLink" => link(1).into(),
             "urlQueryEscape" => golang::query_escape(text(0)).into(),
             "sortByLabel" => {
-                let mut items = arguments.get(1).and_then(Value::items).unwrap_or_default().to_vec();
+                let mut items = arguments.get(1).and_then(Value::as_list_items).unwrap_or_default().to_vec();
                 items.sort_by_cached_key(|item| label(item, text(0)));
                 Value::new_list(&RESULT, items)
             }
@@ -468,6 +468,6 @@ mod tests {
         for text in [r#"{{ query "a" }}"#, r#"{{ query "b" }}{{ query "c" }}"#] {
             TemplateText::new("A", text).unwrap().expand_for_alert(&data, &functions);
         }
-        assert_eq!(functions.into_missing_queries().into_iter().collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(functions.into_unresolved_template_queries().into_iter().collect::<Vec<_>>(), ["a", "b"]);
     }
 }

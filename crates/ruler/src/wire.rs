@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn views_round_trip_and_truncated_input_is_rejected() {
+    fn rule_status_encoding_round_trips_and_truncated_input_is_rejected() {
         let labels = Labels::from_pairs([("a", "b"), ("c", "ü")]).unwrap();
         let alert = AlertView {
             labels: labels.clone(),

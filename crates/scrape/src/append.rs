@@ -64,10 +64,11 @@ pub(crate) enum AppendError {
 pub(crate) struct AppendStats {
     /// The scraped series. Their labels are byte ranges into the scrape cache's label buffer.
     pub(crate) series: Shared<BatchSeries>,
-    /// Whether the scrape took the fast path. If so, `series` already includes the report series.
+    /// Whether only sample values were parsed, reusing the previous scrape's labels. If so,
+    /// `series` already includes the report series such as `up`.
     pub(crate) used_fast_path: bool,
-    /// The template of this body, with which the next scrape can skip parsing labels (the fast
-    /// path).
+    /// The scrape body without its sample values, with which the next scrape can skip parsing
+    /// labels (the fast path).
     pub(crate) cached_body: Option<CachedBody>,
     /// The float samples of all scraped series.
     pub(crate) samples: Vec<Sample>,
@@ -108,14 +109,17 @@ pub(crate) struct ScrapeInput<'a> {
     pub(crate) type_and_unit_labels: bool,
 }
 
-/// Parses a scraped body. Begins a scrape in `cache` unless the fast path applies. On an error, the
-/// counts cover the part that was parsed, and no sample may be stored.
-pub(crate) fn append_scrape(
+/// Parses a scraped body. Begins a scrape in `cache`, unless only the sample values have changed
+/// since the previous scrape. On an error, the sample counts cover the text parsed so far, and no
+/// sample may be stored.
+pub(crate) fn parse_scrape_into_samples(
     input: &ScrapeInput<'_>,
     job: &JobConfig,
     cache: &mut SeriesCache,
 ) -> (AppendStats, Result<(), AppendError>) {
-    if let Some(parsed) = cache.fast_path_template().and_then(|parsed| parsed.try_parse_values(input)) {
+    if let Some(parsed) =
+        cache.previous_scrape_template().and_then(|parsed| parsed.try_parse_sample_values_only(input))
+    {
         return (parsed, Ok(()));
     }
 
@@ -189,7 +193,7 @@ struct Family {
 
 impl Family {
     /// Makes `name` the current family, and clears the unit if the family has changed.
-    fn switch_to_family(&mut self, name: &str) -> &mut Self {
+    fn switch_to_metric_family(&mut self, name: &str) -> &mut Self {
         if self.name != name {
             name.clone_into(&mut self.name);
             self.unit.clear();
@@ -234,14 +238,17 @@ impl BodyReader<'_> {
         let parser = Parser::new(self.input.body, format);
         let HistogramOptions { convert, keep_classic, .. } = self.input.histograms;
         if convert {
-            return self.append_text_converting_histograms(CustomBucketsParser::new(parser, keep_classic));
+            return self.append_text_body_converting_classic_histograms(CustomBucketsParser::new(
+                parser,
+                keep_classic,
+            ));
         }
 
         let mut parser = parser;
         self.lines = Some(SampleLines::default());
         while let Some(entry) = parser.next()? {
             let samples_before = self.out.samples.len();
-            self.append_entry(&entry)?;
+            self.append_exposition_entry(&entry)?;
             if let (Entry::Series(series), Some(lines)) = (entry, &mut self.lines) {
                 lines.ends.push(parser.byte_offset() as u32);
                 lines.appended.push(self.out.samples.len() > samples_before);
@@ -253,13 +260,13 @@ impl BodyReader<'_> {
         Ok(())
     }
 
-    fn append_text_converting_histograms(
+    fn append_text_body_converting_classic_histograms(
         &mut self,
         mut parser: CustomBucketsParser<'_>,
     ) -> Result<(), AppendError> {
         while let Some(converted) = parser.next()? {
             match converted {
-                ConvertedEntry::Entry(entry) => self.append_entry(&entry)?,
+                ConvertedEntry::Entry(entry) => self.append_exposition_entry(&entry)?,
                 ConvertedEntry::Histogram { series, histogram, timestamp, exemplars } => {
                     self.append_sample(ScrapedSample {
                         series: &series,
@@ -275,7 +282,7 @@ impl BodyReader<'_> {
         Ok(())
     }
 
-    fn append_entry(&mut self, entry: &Entry<'_>) -> Result<(), AppendError> {
+    fn append_exposition_entry(&mut self, entry: &Entry<'_>) -> Result<(), AppendError> {
         match entry {
             Entry::Series(SeriesEntry { series, kind, value, timestamp, exemplar }) => {
                 return self.append_sample(ScrapedSample {
@@ -290,14 +297,14 @@ impl BodyReader<'_> {
             Entry::Type { family, kind } => {
                 let name = family.to_unescaped();
                 if let Some(family) = &mut self.family {
-                    family.switch_to_family(&name).kind = *kind;
+                    family.switch_to_metric_family(&name).kind = *kind;
                 }
                 self.cache.record_metadata(&name, |m| m.kind == *kind, |m| m.kind = *kind);
             }
             Entry::Help { family, help } => {
                 let help = help.to_unescaped();
                 if let Some(current_family) = &mut self.family {
-                    current_family.switch_to_family(&family.to_unescaped());
+                    current_family.switch_to_metric_family(&family.to_unescaped());
                 }
                 self.cache.record_metadata(
                     &family.to_unescaped(),
@@ -307,7 +314,8 @@ impl BodyReader<'_> {
             }
             Entry::Unit { family, unit } => {
                 if let Some(current_family) = &mut self.family {
-                    (*unit).clone_into(&mut current_family.switch_to_family(&family.to_unescaped()).unit);
+                    (*unit)
+                        .clone_into(&mut current_family.switch_to_metric_family(&family.to_unescaped()).unit);
                 }
                 self.cache.record_metadata(
                     &family.to_unescaped(),
@@ -323,7 +331,7 @@ impl BodyReader<'_> {
         protobuf::parse_exposition(self.input.body, self.input.histograms, |item| match item {
             Item::Family { name, kind, help, unit } => {
                 if let Some(family) = &mut self.family {
-                    family.switch_to_family(name).kind = kind;
+                    family.switch_to_metric_family(name).kind = kind;
                     unit.clone_into(&mut family.unit);
                 }
                 let is_current = |m: &MetricMetadata| m.kind == kind && m.help == help && m.unit == unit;
@@ -349,7 +357,9 @@ impl BodyReader<'_> {
     }
 
     fn append_sample(&mut self, sample: ScrapedSample<'_>) -> Result<(), AppendError> {
-        let Some(family) = &mut self.family else { return self.append_keyed_sample(sample.series, sample) };
+        let Some(family) = &mut self.family else {
+            return self.append_sample_with_cache_key(sample.series, sample);
+        };
 
         // The same series text with a different type or unit is a different series.
         let mut key = std::mem::take(&mut family.key);
@@ -358,7 +368,7 @@ impl BodyReader<'_> {
             key.push_str(part);
         }
 
-        let result = self.append_keyed_sample(&key, sample);
+        let result = self.append_sample_with_cache_key(&key, sample);
         if let Some(family) = &mut self.family {
             family.key = key;
         }
@@ -366,7 +376,11 @@ impl BodyReader<'_> {
     }
 
     /// Appends a sample whose series has the cache key `key`.
-    fn append_keyed_sample(&mut self, key: &str, sample: ScrapedSample<'_>) -> Result<(), AppendError> {
+    fn append_sample_with_cache_key(
+        &mut self,
+        key: &str,
+        sample: ScrapedSample<'_>,
+    ) -> Result<(), AppendError> {
         self.out.scraped += 1;
         let exposed_timestamp = if self.job.honor_timestamps { sample.timestamp } else { None };
         let cached = self.cache.get(key, sample.kind);
@@ -496,7 +510,7 @@ impl BodyReader<'_> {
         }
         let exposed = self.builder.build().map_err(error)?;
 
-        let labels = merge_and_relabel(&exposed, &self.builder, self.input.target, self.job);
+        let labels = add_target_labels_and_relabel(&exposed, &self.builder, self.input.target, self.job);
         let Some(labels) = labels.map_err(error)? else {
             return Ok(None);
         };
@@ -509,7 +523,7 @@ impl BodyReader<'_> {
 /// Adds the target's labels to the exposed ones and applies metric relabelling. Returns `None` if
 /// the series is dropped. `raw_exposed` also has the exposed labels with empty values: these count
 /// as absent, but with `honor_labels` they suppress the target's label of that name.
-fn merge_and_relabel(
+fn add_target_labels_and_relabel(
     exposed: &Labels,
     raw_exposed: &LabelsBuilder,
     target: &Labels,

@@ -52,7 +52,7 @@ struct State {
 }
 
 impl State {
-    fn acquire_log_permit(&mut self, kind: Option<DropReason>) -> bool {
+    fn try_pass_log_rate_limit(&mut self, kind: Option<DropReason>) -> bool {
         let is_due = self.last_logged.get(&kind).is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if is_due {
             self.last_logged.insert(kind, Instant::now());
@@ -61,8 +61,8 @@ impl State {
     }
 
     fn count_dropped_scrapes(&mut self, metrics: &Metrics, reason: DropReason, scrapes: usize, error: &str) {
-        let total = metrics.dropped_counter(reason).inc_by(scrapes as u64) + scrapes as u64;
-        if self.acquire_log_permit(Some(reason)) {
+        let total = metrics.dropped_scrapes_counter(reason).inc_by(scrapes as u64) + scrapes as u64;
+        if self.try_pass_log_rate_limit(Some(reason)) {
             tracing::error!(reason = reason.as_str(), total, %error, "scrapes were dropped without being stored");
         }
     }
@@ -193,7 +193,7 @@ fn classify_write_result(shared: &Shared, outcome: Result<WriteReport, Failure>)
         return Delivery::Dropped(error);
     }
 
-    if state.acquire_log_permit(None) {
+    if state.try_pass_log_rate_limit(None) {
         let scrapes: usize = state.queues.values().map(VecDeque::len).sum();
         tracing::warn!(scrapes, bytes = state.bytes, %error, "storage is unavailable: scrapes are held in memory");
         state.last_error = Some(error.clone());

@@ -73,7 +73,7 @@ pub(crate) struct SeriesCache {
     metadata: HashMap<String, Metadata, DefaultHashBuilder>,
     has_unsent_metadata: bool,
     /// The template of the previous scrape, if the next scrape can use it to parse only the values.
-    fast_path_template: Option<FastPathTemplate>,
+    previous_scrape_template: Option<FastPathTemplate>,
 }
 
 struct Metadata {
@@ -98,31 +98,33 @@ impl SeriesCache {
         Self { label_bytes: prefix.to_vec().into(), prefix_len: prefix.len(), ..Self::default() }
     }
 
-    /// Returns the previous scrape, if it can serve as the template for the fast path.
-    pub(crate) fn fast_path_template(&self) -> Option<&FastPathTemplate> {
-        self.fast_path_template.as_ref()
+    /// Returns the body and series of the previous scrape, if the next scrape can use them to parse
+    /// only the values.
+    pub(crate) fn previous_scrape_template(&self) -> Option<&FastPathTemplate> {
+        self.previous_scrape_template.as_ref()
     }
 
     /// Forces the next scrape to be parsed in full.
-    pub(crate) fn clear_fast_path_template(&mut self) {
-        self.fast_path_template = None;
+    pub(crate) fn clear_scrape_template(&mut self) {
+        self.previous_scrape_template = None;
     }
 
-    /// Saves `body` and the batch's `series` as the fast-path template. Call it before finishing a
-    /// successful scrape. Does nothing if a cached series or metadata entry is missing from this
-    /// scrape, because eviction is then about to move labels or remove metadata.
-    pub(crate) fn save_fast_path_template(&mut self, body: CachedBody, series: &Shared<BatchSeries>) {
+    /// Saves `body` and the batch's `series`, so that the next scrape can parse only the values.
+    /// Call it before finishing a successful scrape. Does nothing if a cached series or metadata
+    /// entry is missing from this scrape, because eviction is then about to move labels or remove
+    /// metadata.
+    pub(crate) fn save_scrape_template(&mut self, body: CachedBody, series: &Shared<BatchSeries>) {
         let all_entries_seen = self.seen_count == self.entries.len();
         if all_entries_seen
             && self.metadata.values().all(|metadata| metadata.last_scrape == self.scrape_number)
         {
-            self.fast_path_template = Some(body.with_series(series.clone()));
+            self.previous_scrape_template = Some(body.into_fast_path_template(series.clone()));
         }
     }
 
     /// Begins a scrape, and discards the fast-path template.
     pub(crate) fn begin_scrape(&mut self) {
-        self.clear_fast_path_template();
+        self.clear_scrape_template();
         self.is_scraping = true;
         self.scrape_number += 1;
         self.order_cursor = 0;
@@ -344,7 +346,7 @@ mod tests {
 
     const KIND: MetricKind = MetricKind::Gauge;
 
-    fn scrape_and_describe_lookups(cache: &mut SeriesCache, texts: &[&str], succeeded: bool) -> String {
+    fn scrape_and_list_cache_outcomes(cache: &mut SeriesCache, texts: &[&str], succeeded: bool) -> String {
         cache.begin_scrape();
         let mut out = Vec::new();
         for text in texts {
@@ -352,7 +354,8 @@ mod tests {
                 Some(SeriesResolution::Dropped) => out.push("-".to_owned()),
                 Some(SeriesResolution::Kept { start, end, repeated }) => {
                     let labels =
-                        Labels::from_canonical(&cache.label_bytes()[start as usize..end as usize]).unwrap();
+                        Labels::from_canonical_bytes(&cache.label_bytes()[start as usize..end as usize])
+                            .unwrap();
                     assert_eq!(labels.metric_name(), *text);
                     out.push(if repeated { "again" } else { "known" }.to_owned());
                 }
@@ -370,18 +373,21 @@ mod tests {
     #[test]
     fn series_of_previous_scrape_are_cached() {
         let mut cache = SeriesCache::default();
-        assert_eq!(scrape_and_describe_lookups(&mut cache, &["a", "b", "c", "d"], true), "new new new new");
         assert_eq!(
-            scrape_and_describe_lookups(&mut cache, &["a", "b", "c", "d"], true),
+            scrape_and_list_cache_outcomes(&mut cache, &["a", "b", "c", "d"], true),
+            "new new new new"
+        );
+        assert_eq!(
+            scrape_and_list_cache_outcomes(&mut cache, &["a", "b", "c", "d"], true),
             "known known known -"
         );
         assert_eq!(
-            scrape_and_describe_lookups(&mut cache, &["c", "a", "a", "x", "b"], true),
+            scrape_and_list_cache_outcomes(&mut cache, &["c", "a", "a", "x", "b"], true),
             "known known again new known"
         );
-        assert_eq!(scrape_and_describe_lookups(&mut cache, &["d", "x"], true), "new known");
-        assert_eq!(scrape_and_describe_lookups(&mut cache, &["a"], false), "new");
-        assert_eq!(scrape_and_describe_lookups(&mut cache, &["x", "d", "a"], true), "known - known");
+        assert_eq!(scrape_and_list_cache_outcomes(&mut cache, &["d", "x"], true), "new known");
+        assert_eq!(scrape_and_list_cache_outcomes(&mut cache, &["a"], false), "new");
+        assert_eq!(scrape_and_list_cache_outcomes(&mut cache, &["x", "d", "a"], true), "known - known");
     }
 
     #[test]

@@ -57,7 +57,7 @@ impl Manager {
     pub async fn handle_peer_request(&self, request: &[u8]) -> Result<Vec<u8>, Failure> {
         let is_request = |kind: PeerRequest| request == kind.encode();
         if is_request(PeerRequest::Loads) {
-            Ok(encode(VERSION, &self.bucket_loads()))
+            Ok(encode(VERSION, &self.scrape_load_per_sharding_bucket()))
         } else if is_request(PeerRequest::Targets) {
             Ok(encode(VERSION, &self.local_targets()))
         } else if is_request(PeerRequest::Metadata) {
@@ -76,7 +76,7 @@ impl Manager {
             };
             Ok(encode(VERSION, &response))
         } else if let Some(listed_keys) = PeerRequest::Unlisted.decode_payload::<Vec<u64>>(request) {
-            Ok(encode(VERSION, &self.unlisted_targets(&listed_keys.into_iter().collect())))
+            Ok(encode(VERSION, &self.unreported_targets_of_other_nodes(&listed_keys.into_iter().collect())))
         } else if is_request(PeerRequest::Dropped) {
             let dropped_by_job = self.all_pools().into_iter().map(|(name, pool)| {
                 let (dropped, count) = pool.dropped_targets();
@@ -92,13 +92,16 @@ impl Manager {
         let pools = self.all_pools();
         NodeTargets {
             active: pools.values().flat_map(|pool| pool.owned_targets()).collect(),
-            pools: pools.into_iter().map(|(name, pool)| (name, pool.fingerprint())).collect(),
+            pools: pools.into_iter().map(|(name, pool)| (name, pool.job_config_fingerprint())).collect(),
         }
     }
 
     /// Returns the targets that this node discovers for other nodes and that are not in `listed`,
     /// each with its owner.
-    fn unlisted_targets(&self, listed: &HashSet<u64>) -> Vec<(Option<NodeId>, TargetStatus)> {
+    fn unreported_targets_of_other_nodes(
+        &self,
+        listed: &HashSet<u64>,
+    ) -> Vec<(Option<NodeId>, TargetStatus)> {
         let pools = self.all_pools();
         let remote_targets = pools.values().flat_map(|pool| pool.targets_of_other_nodes());
         remote_targets.filter(|(_, target)| !listed.contains(&target_key(target))).collect()
@@ -234,7 +237,7 @@ impl Manager {
             .flat_map(|(_, report)| report);
 
         for (owner, mut target) in
-            self.unlisted_targets(&listed).into_iter().chain(unlisted.collect::<Vec<_>>())
+            self.unreported_targets_of_other_nodes(&listed).into_iter().chain(unlisted.collect::<Vec<_>>())
         {
             if !listed.insert(target_key(&target)) {
                 continue;

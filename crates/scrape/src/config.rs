@@ -181,7 +181,7 @@ impl JobConfig {
     pub(crate) fn can_share_discovery(&self) -> bool {
         let is_static = |source: &&Discovery| matches!(source, Discovery::Static(_));
         let mut dynamic_sources = self.discovery.iter().filter(|source| !is_static(source)).peekable();
-        dynamic_sources.peek().is_some() && dynamic_sources.all(Discovery::is_same_on_all_nodes)
+        dynamic_sources.peek().is_some() && dynamic_sources.all(Discovery::yields_same_targets_on_all_nodes)
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn discovery_is_shared_only_for_node_independent_sources() {
+    fn service_discovery_is_shared_only_if_it_is_node_independent() {
         let http = |url: &str| Discovery::Http {
             url: Secret::new(url),
             refresh: Duration::from_secs(1),

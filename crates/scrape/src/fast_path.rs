@@ -1,6 +1,6 @@
-//! The fast path for a scrape that differs from the previous one only in its values, as most do.
-//! The parsed labels are reused, and so is the batch's series list, whose reuse consumers of the
-//! batch can detect.
+//! The fast path for a scrape that differs from the previous one only in its sample values, as most
+//! do. It reuses the parsed labels and shares the previous batch's series list, so that consumers
+//! of the batch can tell that the series are unchanged.
 
 use formats::negotiate::ExpositionFormat;
 use formats::text::Template;
@@ -30,8 +30,8 @@ pub(crate) struct CachedBody {
     duplicates: u64,
 }
 
-/// The template of the previous scrape's body and the series of its batch, with which the next
-/// scrape parses only values.
+/// The previous scrape's body without its sample values, and the series of its batch. With these,
+/// the next scrape parses only values.
 #[derive(Debug)]
 pub(crate) struct FastPathTemplate {
     body: CachedBody,
@@ -39,7 +39,8 @@ pub(crate) struct FastPathTemplate {
 }
 
 impl CachedBody {
-    /// Builds the template of a body that was parsed without error, from its sample `lines`.
+    /// Caches the text around the sample values of a scrape body that was parsed without error,
+    /// given its sample `lines`.
     pub(crate) fn new(input: &ScrapeInput<'_>, lines: SampleLines, stats: &AppendStats) -> Option<Self> {
         let AppendStats { scraped, after_relabelling, duplicates, .. } = *stats;
         let template = Template::new(input.body, &lines.ends)?;
@@ -50,7 +51,7 @@ impl CachedBody {
 
     /// Completes the fast-path template with the `series` of the whole batch, including report
     /// series such as `up`.
-    pub(crate) fn with_series(self, series: Shared<BatchSeries>) -> FastPathTemplate {
+    pub(crate) fn into_fast_path_template(self, series: Shared<BatchSeries>) -> FastPathTemplate {
         FastPathTemplate { body: self, series }
     }
 }
@@ -58,7 +59,7 @@ impl CachedBody {
 impl FastPathTemplate {
     /// Parses `input` on the fast path. Returns `None` if it differs from the cached body in more
     /// than its values.
-    pub(crate) fn try_parse_values(&self, input: &ScrapeInput<'_>) -> Option<AppendStats> {
+    pub(crate) fn try_parse_sample_values_only(&self, input: &ScrapeInput<'_>) -> Option<AppendStats> {
         let cached = &self.body;
         if input.format != cached.format {
             return None;
@@ -66,7 +67,7 @@ impl FastPathTemplate {
 
         let mut samples = Vec::with_capacity(self.series.len());
         let mut appended = cached.appended.iter();
-        let matches_template = cached.template.read_values(input.body, |value| {
+        let matches_template = cached.template.read_sample_values_if_matching(input.body, |value| {
             if appended.next() == Some(&true) {
                 samples.push(Sample { timestamp: input.timestamp, value });
             }
@@ -93,7 +94,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::append::append_scrape;
+    use crate::append::parse_scrape_into_samples;
     use crate::cache::SeriesCache;
     use crate::config::JobConfig;
     use crate::report::{Report, ReportLabels, build_scrape_batch};
@@ -132,7 +133,7 @@ mod tests {
                 type_and_unit_labels: false,
             };
 
-            let (mut appended, result) = append_scrape(&input, &self.job, &mut self.cache);
+            let (mut appended, result) = parse_scrape_into_samples(&input, &self.job, &mut self.cache);
             self.fast_path_scrapes += usize::from(appended.used_fast_path);
             if result.is_err() {
                 appended = AppendStats::default();
@@ -160,7 +161,7 @@ mod tests {
             );
 
             if let Some(cached_body) = cached_body {
-                self.cache.save_fast_path_template(cached_body, &batch.series);
+                self.cache.save_scrape_template(cached_body, &batch.series);
             }
             self.cache.finish_scrape(report.up);
             (format!("{} {duplicates} {:?}", format_batch(&batch), self.cache.all_metadata()), batch)
@@ -171,7 +172,7 @@ mod tests {
         let series = batch.series.iter().map(|series| {
             let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
             let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
-            format!("{:?} {samples:?}", Labels::from_canonical(region).unwrap())
+            format!("{:?} {samples:?}", Labels::from_canonical_bytes(region).unwrap())
         });
         series.collect::<Vec<_>>().join("\n")
     }
@@ -210,7 +211,7 @@ mod tests {
                     false => format!("{text} {value}\n"),
                 };
                 let body: String = lines.map(line).collect();
-                full_scraper.cache.clear_fast_path_template();
+                full_scraper.cache.clear_scrape_template();
                 prop_assert_eq!(fast_scraper.scrape_into_batch(&body, timestamp as i64).0, full_scraper.scrape_into_batch(&body, timestamp as i64).0);
             }
             prop_assert_eq!(full_scraper.fast_path_scrapes, 0);

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::config::JobConfig;
 use crate::shared::Shared;
 
-/// The state of a job that a reload replaces.
+/// The state of a scrape job that is replaced when the configuration is reloaded.
 pub(crate) struct JobRuntime {
     pub(crate) job: Arc<JobConfig>,
     pub(crate) client: HttpClient,
@@ -41,7 +41,7 @@ fn fingerprint_job(job: &JobConfig) -> u64 {
 pub(crate) struct PoolShared {
     pub(crate) name: String,
     pub(crate) runtime: ArcSwap<JobRuntime>,
-    pub(crate) forced_error: ArcSwapOption<String>,
+    pub(crate) job_wide_scrape_error: ArcSwapOption<String>,
 }
 
 impl PoolShared {
@@ -50,13 +50,13 @@ impl PoolShared {
         Arc::new(Self {
             name: job.job_name.clone(),
             runtime: ArcSwap::from_pointee(JobRuntime::new(job, shared)),
-            forced_error: ArcSwapOption::empty(),
+            job_wide_scrape_error: ArcSwapOption::empty(),
         })
     }
 
     /// Returns the error with which all scrapes of the job currently fail, if any.
-    pub(crate) fn forced_error(&self) -> Option<String> {
-        self.forced_error.load().as_deref().cloned()
+    pub(crate) fn job_wide_scrape_error(&self) -> Option<String> {
+        self.job_wide_scrape_error.load().as_deref().cloned()
     }
 }
 

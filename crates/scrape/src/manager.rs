@@ -45,12 +45,13 @@ impl Manager {
     /// applied.
     pub fn enable_sharding(&self, store: Arc<dyn CoordinationStore>) {
         if self.shared.coordination_store.set(Arc::clone(&store)).is_ok() {
-            self.shared.share.enable_sharding(store.node_id(), store.cluster_seed());
-            self.shared.spawn_until_shutdown(sharding::watch_assignments(
+            self.shared.share.enable_target_sharding(store.node_id(), store.cluster_seed());
+            self.shared.spawn_until_shutdown(sharding::watch_target_assignments(
                 Arc::clone(&self.shared),
                 Arc::clone(&store),
             ));
-            self.shared.spawn_until_shutdown(sharding::run_assigner(Arc::clone(&self.shared), store));
+            self.shared
+                .spawn_until_shutdown(sharding::run_scrape_target_assigner(Arc::clone(&self.shared), store));
         }
     }
 
@@ -102,9 +103,9 @@ impl Manager {
 
         for (name, prepared) in prepared {
             match running.get(&name) {
-                Some(pool) => pool.reload_job(prepared),
+                Some(pool) => pool.reload_scrape_job_config(prepared),
                 None => {
-                    let pool = Pool::start(prepared, &self.shared);
+                    let pool = Pool::start_scrape_pool(prepared, &self.shared);
                     self.pools.lock().insert(name, pool);
                 }
             }
@@ -127,10 +128,11 @@ impl Manager {
         self.pools.lock().clone()
     }
 
-    /// Returns the scrape load of this node's targets, summed per sharding bucket.
-    pub(crate) fn bucket_loads(&self) -> BucketLoads {
+    /// Returns the scrape load of this node's targets, summed per bucket (a group of targets that
+    /// one node owns).
+    pub(crate) fn scrape_load_per_sharding_bucket(&self) -> BucketLoads {
         let mut loads: BTreeMap<u16, (u64, u8)> = BTreeMap::new();
-        for (bucket, load) in self.all_pools().values().flat_map(|pool| pool.target_loads()) {
+        for (bucket, load) in self.all_pools().values().flat_map(|pool| pool.samples_per_minute_by_target()) {
             let sum = loads.entry(bucket).or_insert((0, 1));
             match load {
                 Ok(samples) => sum.0 += samples,
@@ -145,7 +147,7 @@ impl Manager {
     pub async fn hand_over_targets(&self) {
         self.shared.draining.cancel();
         if let Some(store) = self.coordination_store() {
-            sharding::hand_over_buckets(&self.shared, &**store).await;
+            sharding::hand_over_scrape_targets(&self.shared, &**store).await;
         }
     }
 

@@ -88,14 +88,14 @@ impl Metrics {
             sync_failures: Family::default(),
         };
 
-        metrics.register_all(registry);
+        metrics.register_scrape_metrics(registry);
         for reason in [DropReason::BufferFull, DropReason::Rejected, DropReason::Shutdown] {
-            metrics.dropped_counter(reason);
+            metrics.dropped_scrapes_counter(reason);
         }
         metrics
     }
 
-    fn register_all(&self, registry: &mut Registry) {
+    fn register_scrape_metrics(&self, registry: &mut Registry) {
         let counters = [
             ("isobar_scrapes", "Scrapes performed", &self.scrapes),
             ("isobar_scrape_failures", "Scrapes that failed (up is 0)", &self.failures),
@@ -193,7 +193,7 @@ impl Metrics {
         );
     }
 
-    pub(crate) fn dropped_counter(&self, reason: DropReason) -> Counter {
+    pub(crate) fn dropped_scrapes_counter(&self, reason: DropReason) -> Counter {
         self.dropped.get_or_create(&[("reason", reason.as_str())]).clone()
     }
 

@@ -70,7 +70,7 @@ impl Options {
 
     /// Returns `url` as reachable from outside: a loopback host is replaced with the external host,
     /// as on Prometheus's targets page.
-    pub(crate) fn global_url(&self, url: &str) -> String {
+    pub(crate) fn externally_reachable_url(&self, url: &str) -> String {
         let Some(external) = &self.external_url else { return url.to_owned() };
         let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
         let end = rest.find(['/', '?']).unwrap_or(rest.len());

@@ -23,7 +23,7 @@ use crate::metrics::JobLabel;
 use crate::sharding::{Ownership, job_id};
 use crate::shared::Shared;
 use crate::target::{RelabelOutcome, Target, build_group_targets};
-use crate::target_loop::{Health, OwnershipPeriod, TargetLoop, write_end_marker};
+use crate::target_loop::{Health, OwnershipPeriod, TargetLoop, mark_removed_target_stale};
 use target_updates::RemovedTarget;
 
 /// A job's new configuration, with its HTTP client and discovery sources built.
@@ -39,7 +39,9 @@ impl PreparedJob {
         let runtime = JobRuntime::new(job, shared);
         let sources: Vec<Source> = job.discovery.iter().map(|d| Source::new(d, &shared.discovery)).collect();
         let checks = sources.iter().map(Source::check_client_config);
-        for error in std::iter::once(runtime.client.check_config()).chain(checks).filter_map(Result::err) {
+        for error in
+            std::iter::once(runtime.client.check_config_is_usable()).chain(checks).filter_map(Result::err)
+        {
             tracing::error!(job = %job.job_name, %error, "the job's scrapes or discovery will fail until this is fixed");
         }
         Self { runtime, sources }
@@ -112,12 +114,12 @@ struct ActiveTarget {
 
 impl Pool {
     /// Creates the pool of a job and starts its background tasks.
-    pub(crate) fn start(prepared: PreparedJob, shared: &Arc<Shared>) -> Arc<Self> {
+    pub(crate) fn start_scrape_pool(prepared: PreparedJob, shared: &Arc<Shared>) -> Arc<Self> {
         let PreparedJob { runtime, sources } = prepared;
         let pool_shared = Arc::new(PoolShared {
             name: runtime.job.job_name.clone(),
             runtime: ArcSwap::from_pointee(runtime),
-            forced_error: ArcSwapOption::empty(),
+            job_wide_scrape_error: ArcSwapOption::empty(),
         });
         let pool = Arc::new(Self {
             shared: Arc::clone(shared),
@@ -147,7 +149,7 @@ impl Pool {
                 owned_buckets.borrow_and_update();
                 let mut state = task_pool.state.lock();
                 if !task_pool.stopped.is_cancelled() {
-                    task_pool.reconcile_ownership(&mut state);
+                    task_pool.reconcile_scrape_target_ownership(&mut state);
                     task_pool.update_target_gauge(&state);
                 }
             }
@@ -157,7 +159,7 @@ impl Pool {
     }
 
     /// Returns the hash of the job's configuration.
-    pub(crate) fn fingerprint(&self) -> u64 {
+    pub(crate) fn job_config_fingerprint(&self) -> u64 {
         self.pool_shared.runtime.load().fingerprint
     }
 
@@ -172,7 +174,7 @@ impl Pool {
     }
 
     /// Applies a new configuration. Unchanged targets keep their schedule.
-    pub(crate) fn reload_job(self: &Arc<Self>, prepared: PreparedJob) {
+    pub(crate) fn reload_scrape_job_config(self: &Arc<Self>, prepared: PreparedJob) {
         let PreparedJob { runtime, sources } = prepared;
         let old = self.job_config();
         let new = Arc::clone(&runtime.job);
@@ -226,7 +228,7 @@ impl Pool {
             state.stop_discovery = stop.clone();
             state.groups = groups;
             state.source_health = sources.iter().map(Source::health).collect();
-            state.discovery_fingerprint = Some(self.fingerprint());
+            state.discovery_fingerprint = Some(self.job_config_fingerprint());
             state.discovery_node = None;
         }
 
@@ -300,7 +302,7 @@ impl Pool {
         let limit = job.target_limit;
         let limit_error =
             || Arc::new(format!("target_limit exceeded (number of targets: {count}, limit: {limit})"));
-        self.pool_shared.forced_error.store(exceeds_limit.then(limit_error));
+        self.pool_shared.job_wide_scrape_error.store(exceeds_limit.then(limit_error));
 
         for target in wanted.values() {
             self.upsert_target(&mut state, Arc::clone(target), target_updates::target_hash(target), false);
@@ -310,8 +312,9 @@ impl Pool {
 
         // Start new targets before removing old ones, so that the series of a target whose interval
         // changed are never marked stale.
-        self.reconcile_ownership(&mut state);
-        // Targets received from another node are kept until all local sources have reported.
+        self.reconcile_scrape_target_ownership(&mut state);
+        // Targets received from another node are kept until all local discovery sources have
+        // reported.
         self.retain_targets(&mut state, |key, entry| {
             wanted.contains_key(key) || entry.is_from_peer && !all_sources_reported
         });
@@ -330,7 +333,7 @@ impl Pool {
                 (entry.hash, entry.is_from_peer) = (hash, is_from_peer);
             }
             None => {
-                let bucket = self.target_bucket(&target);
+                let bucket = self.sharding_bucket_of_target(&target);
                 state.discovered.insert(target.key, DiscoveredTarget { target, bucket, hash, is_from_peer });
             }
         }
@@ -338,20 +341,22 @@ impl Pool {
 
     /// Returns the sharding bucket that determines which node scrapes `target`, or `None` for a
     /// node-local target, which every node scrapes.
-    fn target_bucket(&self, target: &Target) -> Option<u16> {
+    fn sharding_bucket_of_target(&self, target: &Target) -> Option<u16> {
         (!target.is_node_local)
             .then(|| bucket_of_key(placement_key(&self.shared.options.tenant, &target.labels)))
     }
 
     /// Starts scraping the discovered targets that this node owns, and hands over those that it no
     /// longer owns.
-    fn reconcile_ownership(&self, state: &mut State) {
+    fn reconcile_scrape_target_ownership(&self, state: &mut State) {
         let owned_buckets = self.shared.share.owned_buckets();
         let State { discovered, active, .. } = state;
         for (key, DiscoveredTarget { target, bucket, .. }) in &*discovered {
             let ownership = bucket.map(|bucket| owned_buckets.target_ownership(self.id, bucket));
             match (active.get(key), ownership) {
-                (Some(active), Some(Ownership::Local(since))) => active.ownership.update_epoch(since),
+                (Some(active), Some(Ownership::Local(since))) => {
+                    active.ownership.update_ownership_epoch(since)
+                }
                 (None, Some(Ownership::Local(since))) => {
                     let fenced_bucket = bucket.filter(|_| owned_buckets.is_sharded());
                     active.insert(
@@ -411,7 +416,7 @@ impl Pool {
                 self.shared.unregister_active_target(active.target.id);
                 active.stop.cancel();
             } else if discovery_fingerprint.is_some() || !is_owned_by_peer() {
-                self.schedule_end_marker(target, *bucket);
+                self.schedule_target_staleness_markers(target, *bucket);
             }
             if let Some(bucket) = bucket.filter(|_| serves_peers) {
                 removed.push(RemovedTarget::new(target, bucket, now));
@@ -422,13 +427,14 @@ impl Pool {
 
     /// Schedules the end marker (an empty scrape that marks all series stale) of a target that this
     /// node does not scrape. It is written only if this node owns the target by then.
-    fn schedule_end_marker(&self, target: &Arc<Target>, bucket: Option<u16>) {
+    fn schedule_target_staleness_markers(&self, target: &Arc<Target>, bucket: Option<u16>) {
         if bucket.is_some() && self.shared.share.owned_buckets().is_sharded() {
             let shared = Arc::clone(&self.shared);
             let name = self.pool_shared.name.clone();
             let target = Arc::clone(target);
-            self.shared
-                .spawn_until_shutdown(async move { write_end_marker(&shared, &name, &target, bucket).await });
+            self.shared.spawn_until_shutdown(async move {
+                mark_removed_target_stale(&shared, &name, &target, bucket).await
+            });
         }
     }
 
@@ -445,7 +451,7 @@ impl Pool {
             health: Arc::clone(&active.health),
             stop: active.stop.clone(),
         };
-        self.shared.spawn_until_shutdown(target_loop.run());
+        self.shared.spawn_until_shutdown(target_loop.run_scrape_loop());
         active
     }
 

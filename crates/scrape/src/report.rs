@@ -62,14 +62,15 @@ impl ReportLabels {
         Ok(Self { bytes, ranges })
     }
 
-    /// Creates an empty series cache that starts with the report labels.
+    /// Creates a target's series cache that contains only the labels of the report series (`up` and
+    /// others).
     pub(crate) fn new_series_cache(&self) -> SeriesCache {
         SeriesCache::new(&self.bytes)
     }
 }
 
-/// Builds the batch of one scrape from its samples and its report. The label ranges in `appended`
-/// point into `label_bytes`.
+/// Builds the write batch of one scrape from its samples and its report series (`up` and others).
+/// The label ranges in `appended` point into `label_bytes`.
 pub(crate) fn build_scrape_batch(
     tenant: &TenantId,
     (mark, token): (ScrapeMark, Option<FencingToken>),
@@ -121,13 +122,13 @@ pub(crate) fn build_scrape_batch(
         histogram_starts,
         exemplars,
         buffer: label_bytes.clone(),
-        ..end_marker_batch(tenant, mark, token)
+        ..build_target_staleness_batch(tenant, mark, token)
     }
 }
 
 /// Builds a target's end marker: a complete scrape without series, which marks all of the target's
 /// series stale.
-pub(crate) fn end_marker_batch(
+pub(crate) fn build_target_staleness_batch(
     tenant: &TenantId,
     mark: ScrapeMark,
     token: Option<FencingToken>,

@@ -37,20 +37,20 @@ impl Schedule {
     /// Returns the scheduled time that a scrape at `now` belongs to: the previous one, or the next
     /// one if that is less than a sixteenth of the interval away, to allow for clock skew between
     /// nodes.
-    pub(crate) fn scheduled_time(self, now: i64) -> i64 {
+    pub(crate) fn scheduled_scrape_time_for(self, now: i64) -> i64 {
         self.first_scrape_at_or_after(now + self.interval / 16 + 1) - self.interval
     }
 
     /// Returns the time of the next scrape, after the one scheduled for `last` has ended at `now`.
     /// A missed scrape is made up immediately, unless the next one is near.
     pub(crate) fn next_scrape_time(self, last: i64, now: i64) -> i64 {
-        let due = self.scheduled_time(now);
+        let due = self.scheduled_scrape_time_for(now);
         if due == last || now - due > self.interval * 3 / 4 { due + self.interval } else { due.max(now) }
     }
 
     /// Returns the sample timestamp of a scrape that starts at `now`.
-    pub(crate) fn aligned_timestamp(self, now: i64) -> i64 {
-        let due = self.scheduled_time(now);
+    pub(crate) fn aligned_scrape_timestamp(self, now: i64) -> i64 {
+        let due = self.scheduled_scrape_time_for(now);
         if (0..=TOLERANCE_MS.min(self.interval / 100)).contains(&(now - due)) { due } else { now }
     }
 }
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn time_between_two_scheduled_scrapes_maps_to_the_earlier_one() {
-        let due = |now| EVERY_16S.scheduled_time(now);
+        let due = |now| EVERY_16S.scheduled_scrape_time_for(now);
         assert_eq!([0, 1, 5000, 14_990].map(due), [0; 4]);
         assert_eq!([-990, -1].map(due), [0; 2], "a clock that is a little behind");
         assert_eq!([15_010, 16_000].map(due), [16_000; 2]);
@@ -99,13 +99,16 @@ mod tests {
             [-1, 5, 15_500, 17_000, 29_000, 31_990].map(next),
             [16_000, 16_000, 16_000, 17_000, 32_000, 32_000]
         );
-        assert!((0..50_000).all(|now| next(now) >= now && EVERY_16S.scheduled_time(next(now)) > 0));
+        assert!(
+            (0..50_000).all(|now| next(now) >= now && EVERY_16S.scheduled_scrape_time_for(next(now)) > 0)
+        );
         assert_eq!(next(-160_000), -160_000, "a clock that was set back is not waited for");
     }
 
     #[test]
     fn slightly_late_scrapes_get_the_scheduled_timestamp() {
-        let timestamps = [0, 16_001, 32_002, 48_003, 63_999].map(|now| EVERY_16S.aligned_timestamp(now));
+        let timestamps =
+            [0, 16_001, 32_002, 48_003, 63_999].map(|now| EVERY_16S.aligned_scrape_timestamp(now));
         assert_eq!(timestamps, [0, 16_000, 32_000, 48_003, 63_999]);
     }
 }

@@ -12,7 +12,8 @@ pub struct SelfScrapeResponse {
     pub body: Vec<u8>,
 }
 
-/// Renders the response for the value of an `Accept` header. An error becomes the scrape's error.
+/// Renders this node's metrics in the format that the given `Accept` header requests. An error
+/// becomes the scrape's error.
 type RenderFn = dyn Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync;
 
 /// An in-process source of this node's `/metrics`; see [`crate::JobConfig::own`].
@@ -20,7 +21,8 @@ type RenderFn = dyn Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync
 pub struct OwnMetrics(Arc<RenderFn>);
 
 impl OwnMetrics {
-    /// Creates a source that calls `render` with the `Accept` header of each scrape.
+    /// Creates an in-process metrics endpoint that calls `render` with the `Accept` header of each
+    /// scrape.
     pub fn new(render: impl Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync + 'static) -> Self {
         Self(Arc::new(render))
     }

@@ -23,7 +23,7 @@ use model::{Failure, NodeId};
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub(crate) use assigner::{BucketLoads, run_assigner};
+pub(crate) use assigner::{BucketLoads, run_scrape_target_assigner};
 pub use coordination::CoordinationStore;
 use table::AssignmentTable;
 pub(crate) use table::{HANDOVER_DELAY_MS, OwnedSince};
@@ -70,8 +70,8 @@ pub(crate) struct OwnedBuckets {
     /// This node's ID and the cluster-wide seed; `None` if sharding is disabled.
     membership: Option<(NodeId, u64)>,
     table: Arc<AssignmentTable>,
-    /// The buckets for which storage accepts this node's writes, each with its epoch and start
-    /// time.
+    /// The buckets of scrape targets for which storage accepts this node's writes, each with its
+    /// ownership epoch and start time.
     fenced_buckets: BTreeMap<u16, OwnedSince>,
 }
 
@@ -82,7 +82,7 @@ impl OwnedBuckets {
             return Ownership::Local(OwnedSince { epoch: 0, from: i64::MIN });
         };
         let (Some(since), Some(owner)) =
-            (self.table.owned_since(bucket), self.table.target_owner(job, bucket))
+            (self.table.bucket_ownership_start(bucket), self.table.target_owner(job, bucket))
         else {
             return Ownership::Pending;
         };
@@ -100,7 +100,7 @@ impl OwnedBuckets {
 
     /// Returns the seed for the scrape offsets of sharded targets, or `local_seed` if sharding is
     /// disabled.
-    pub(crate) fn offset_seed(&self, local_seed: u64) -> u64 {
+    pub(crate) fn scrape_offset_seed(&self, local_seed: u64) -> u64 {
         self.membership.map_or(local_seed, |(_, seed)| seed)
     }
 
@@ -115,8 +115,8 @@ impl OwnedBuckets {
     }
 }
 
-/// The buckets of targets that this node owns, and its jobs. The scrape pools subscribe to changes
-/// of ownership.
+/// The buckets of scrape targets that this node owns, and its scrape jobs. The scrape pools
+/// subscribe to changes of ownership.
 #[derive(Debug)]
 pub(crate) struct TargetShare {
     owned_buckets: watch::Sender<Arc<OwnedBuckets>>,
@@ -145,7 +145,7 @@ impl TargetShare {
     }
 
     /// Restricts this node to the targets that the assignment table assigns to it.
-    pub(crate) fn enable_sharding(&self, local_node: NodeId, seed: u64) {
+    pub(crate) fn enable_target_sharding(&self, local_node: NodeId, seed: u64) {
         self.owned_buckets.send_replace(Arc::new(OwnedBuckets {
             membership: Some((local_node, seed)),
             ..OwnedBuckets::default()
@@ -158,7 +158,7 @@ impl TargetShare {
 }
 
 /// Applies each change of the assignment table, until the scraper is shut down.
-pub(crate) async fn watch_assignments(shared: Arc<Shared>, store: Arc<dyn CoordinationStore>) {
+pub(crate) async fn watch_target_assignments(shared: Arc<Shared>, store: Arc<dyn CoordinationStore>) {
     let mut changes = store.subscribe_changes();
     let mut jobs = shared.share.jobs.subscribe();
     let mut applied_table = Vec::new();
@@ -167,7 +167,7 @@ pub(crate) async fn watch_assignments(shared: Arc<Shared>, store: Arc<dyn Coordi
     loop {
         changes.borrow_and_update();
         let local_jobs = jobs.borrow_and_update().clone();
-        let outcome = sync_assignments(&shared, &store, local_jobs, &mut applied_table).await;
+        let outcome = sync_target_assignments(&shared, &store, local_jobs, &mut applied_table).await;
         if let Err(error) = &outcome
             && !last_sync_failed
         {
@@ -186,7 +186,7 @@ pub(crate) async fn watch_assignments(shared: Arc<Shared>, store: Arc<dyn Coordi
 
 /// Publishes this node's jobs, and applies the current assignment table. `applied_table` holds the
 /// encoding of the table that was last applied.
-async fn sync_assignments(
+async fn sync_target_assignments(
     shared: &Arc<Shared>,
     store: &Arc<dyn CoordinationStore>,
     jobs: Option<BTreeSet<u64>>,
@@ -195,12 +195,12 @@ async fn sync_assignments(
     if let Some(jobs) = jobs {
         let key = format!("{JOBS_KEY_PREFIX}{:016x}", store.node_id().0);
         let value = model::wire::encode(JOBS_VERSION, &jobs.into_iter().collect::<Vec<_>>());
-        if store.read_prefix(&key)?.first().map(|(_, stored)| stored) != Some(&value) {
-            store.write_node_key(key, value).await?;
+        if store.read_keys_with_prefix(&key)?.first().map(|(_, stored)| stored) != Some(&value) {
+            store.write_key_owned_by_node(key, value).await?;
         }
     }
 
-    let Some((_, bytes)) = store.read_prefix(TABLE_KEY)?.into_iter().next() else { return Ok(()) };
+    let Some((_, bytes)) = store.read_keys_with_prefix(TABLE_KEY)?.into_iter().next() else { return Ok(()) };
     if bytes == *applied_table {
         return Ok(());
     }
@@ -208,13 +208,13 @@ async fn sync_assignments(
     let table = Arc::new(AssignmentTable::decode(&bytes).ok_or_else(decode_error)?);
     let assigned = table.buckets_owned_by(store.node_id());
 
-    // First stop scraping the buckets that now belong to other nodes.
+    // First stop scraping the buckets of targets that now belong to other nodes.
     let mut gained: BTreeMap<OwnedSince, Vec<u16>> = BTreeMap::new();
     shared.share.update_owned_buckets(|owned| {
         owned.membership = Some((store.node_id(), store.cluster_seed()));
         owned.fenced_buckets.retain(|bucket, _| assigned.binary_search(bucket).is_ok());
         for bucket in &assigned {
-            if let Some(since) = table.owned_since(*bucket)
+            if let Some(since) = table.bucket_ownership_start(*bucket)
                 && owned.fenced_buckets.get(bucket).is_none_or(|term| term.epoch != since.epoch)
             {
                 gained.entry(since).or_default().push(*bucket);
@@ -230,7 +230,7 @@ async fn sync_assignments(
         Fence { buckets, epoch: since.epoch, from }
     });
     let fences: Vec<Fence> = fences.collect();
-    join_all(fences.iter().map(|fence| install_fence(shared, store, fence))).await;
+    join_all(fences.iter().map(|fence| install_scrape_fence(shared, store, fence))).await;
 
     let now = shared.clock.now_ms();
     shared.share.update_owned_buckets(|owned| {
@@ -247,11 +247,12 @@ async fn sync_assignments(
     Ok(())
 }
 
-/// Installs a fence on all shards. If a shard does not respond, retries in the background.
-async fn install_fence(shared: &Arc<Shared>, store: &Arc<dyn CoordinationStore>, fence: &Fence) {
+/// Installs a fence, which rejects scrapes by the former owners of targets, on all shards. If a
+/// shard does not respond, retries in the background.
+async fn install_scrape_fence(shared: &Arc<Shared>, store: &Arc<dyn CoordinationStore>, fence: &Fence) {
     let timeout_error =
         || Failure::unavailable(format!("not all shards responded within {FENCE_TIMEOUT:?}"), RETRY_DELAY);
-    let result = tokio::time::timeout(FENCE_TIMEOUT, store.install_fence(fence))
+    let result = tokio::time::timeout(FENCE_TIMEOUT, store.fence_former_scrapers(fence))
         .await
         .unwrap_or_else(|_| Err(timeout_error()));
     let Err(error) = result else { return };
@@ -262,19 +263,19 @@ async fn install_fence(shared: &Arc<Shared>, store: &Arc<dyn CoordinationStore>,
     shared.spawn_until_shutdown(async move {
         loop {
             tokio::time::sleep(RETRY_DELAY).await;
-            if store.install_fence(&fence).await.is_ok() {
+            if store.fence_former_scrapers(&fence).await.is_ok() {
                 return;
             }
         }
     });
 }
 
-/// Hands all buckets over to the other nodes, if there are any.
-pub(crate) async fn hand_over_buckets(shared: &Shared, store: &dyn CoordinationStore) {
+/// Hands all scrape targets over to the other nodes, if there are any.
+pub(crate) async fn hand_over_scrape_targets(shared: &Shared, store: &dyn CoordinationStore) {
     let local_node = store.node_id();
     let has_peers = store.reachable_nodes().into_iter().any(|node| node != local_node);
     let deadline = tokio::time::Instant::now() + HANDOVER_TIMEOUT;
-    store.announce_leave().await;
+    store.announce_scraping_stopped().await;
     if !has_peers {
         return;
     }
@@ -284,8 +285,10 @@ pub(crate) async fn hand_over_buckets(shared: &Shared, store: &dyn CoordinationS
     let handover = async {
         if let Ok(owned) = owned.wait_for(owns_no_buckets).await.map(|owned| Arc::clone(&owned)) {
             // Keep scraping until the new owners start.
-            let from =
-                (0..).map_while(|bucket| owned.table.owned_since(bucket)).map(|since| since.from).max();
+            let from = (0..)
+                .map_while(|bucket| owned.table.bucket_ownership_start(bucket))
+                .map(|since| since.from)
+                .max();
             let remaining_ms =
                 from.unwrap_or(0).saturating_sub(shared.clock.now_ms()).clamp(0, HANDOVER_DELAY_MS);
             tokio::time::sleep(Duration::from_millis(remaining_ms.unsigned_abs())).await;

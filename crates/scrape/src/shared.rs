@@ -1,4 +1,4 @@
-//! The state that all pools and scrape loops of a node share.
+//! The state that all scrape pools and scrape loops of a node share.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -19,7 +19,7 @@ use crate::sharding::{CoordinationStore, TargetShare};
 /// The total memory budget for bodies larger than 1 MiB that are being read or parsed.
 const BODY_BUDGET: usize = 512 << 20;
 
-/// The state shared by all pools and scrape loops of a node.
+/// The state shared by all scrape pools and scrape loops of a node.
 pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) sink: Arc<dyn SampleSink>,
@@ -35,15 +35,16 @@ pub(crate) struct Shared {
     /// more.
     pub(crate) shutdown: CancellationToken,
     pub(crate) tasks: TaskTracker,
-    /// Tracks the scrapes that are waiting for the next write tick or are being stored.
+    /// Tracks the scrapes whose samples are waiting for the next periodic write or are being
+    /// stored.
     pub(crate) pending_writes: TaskTracker,
     pub(crate) buffer: Buffer,
     /// A token that is cancelled when the node prepares to shut down, to cut delays and timeouts
     /// short.
     pub(crate) draining: CancellationToken,
-    /// The buckets of targets that are assigned to this node.
+    /// The buckets (groups) of scrape targets that sharding has assigned to this node.
     pub(crate) share: TargetShare,
-    /// The number of active loops of each target, by `Target::id`.
+    /// The number of active scrape loops of each target, by `Target::id`.
     active_loop_counts: Mutex<HashMap<u64, usize>>,
     /// The interface to the other nodes; unset if sharding is disabled.
     pub(crate) coordination_store: OnceLock<Arc<dyn CoordinationStore>>,
@@ -113,11 +114,11 @@ impl Shared {
         }
     }
 
-    /// Returns the seed for the scrape offset of a target in `bucket`, or of a node-local target if
-    /// that is `None`.
-    pub(crate) fn offset_seed(&self, bucket: Option<u16>) -> u64 {
+    /// Returns the seed for the scrape offset of a target in the sharding bucket `bucket`, or of a
+    /// node-local target if that is `None`.
+    pub(crate) fn scrape_offset_seed(&self, bucket: Option<u16>) -> u64 {
         let local_seed = self.options.offset_seed;
-        bucket.map_or(local_seed, |_| self.share.owned_buckets().offset_seed(local_seed))
+        bucket.map_or(local_seed, |_| self.share.owned_buckets().scrape_offset_seed(local_seed))
     }
 
     /// Returns whether any loop scrapes the target `id`.

@@ -10,7 +10,8 @@ use std::time::Duration;
 use discovery::{GroupLabels, TargetGroup, check_target_address, is_loopback_address, is_loopback_host};
 use formats::protobuf::HistogramOptions;
 use http_client::{
-    MASK, Redactor, is_secret_label, is_secret_parameter, redact_url, redact_urls, redacted_address,
+    MASK, Redactor, is_secret_parameter, is_secret_url_parameter_label, redact_url, redact_urls,
+    redacted_address,
 };
 use model::percent::{AsciiSet, NOT_UNRESERVED, percent_encode_set, query_escape};
 use model::relabel::relabel;
@@ -47,8 +48,9 @@ pub(crate) struct Target {
     pub(crate) labels: Labels,
     /// Identifies the target within its job: a hash of the URL and all labels after relabelling.
     pub(crate) key: u64,
-    /// The identity for staleness ([`model::seam::ScrapeMark`]): like `key`, but without the
-    /// interval and timeout, and with the job's name. It is the same on every node.
+    /// Identifies the target for staleness tracking ([`model::seam::ScrapeMark`]). It is a hash
+    /// like `key`, but without the scrape interval and timeout, and with the job's name. It is the
+    /// same on every node.
     pub(crate) id: u64,
     /// Whether this is a loopback target whose labels identify the node, so that each node scrapes
     /// its own.
@@ -82,7 +84,7 @@ pub(crate) fn build_group_targets(
 ) -> Vec<Result<RelabelOutcome, String>> {
     let mut outcomes = Vec::with_capacity(group.targets.len());
     for (i, address) in group.targets.iter().enumerate() {
-        let outcome = build_target(address, &group.labels, job);
+        let outcome = build_scrape_target(address, &group.labels, job);
         outcomes.push(outcome.map_err(|e| format!("instance {i} in group {}: {e}", group.source)));
     }
     outcomes
@@ -92,13 +94,17 @@ pub(crate) fn build_group_targets(
 /// before relabelling. Returns `None` if the target is dropped or invalid.
 pub(crate) fn rebuild_node_local_target(discovered: &Labels, job: &JobConfig) -> Option<Arc<Target>> {
     let group = discovered.iter().filter(|(name, _)| *name != ADDRESS).collect();
-    match build_target(discovered.get(ADDRESS)?, &group, job) {
+    match build_scrape_target(discovered.get(ADDRESS)?, &group, job) {
         Ok(RelabelOutcome::Kept(target)) => Some(target),
         Ok(RelabelOutcome::Dropped(_)) | Err(_) => None,
     }
 }
 
-fn build_target(address: &str, group: &GroupLabels, job: &JobConfig) -> Result<RelabelOutcome, String> {
+fn build_scrape_target(
+    address: &str,
+    group: &GroupLabels,
+    job: &JobConfig,
+) -> Result<RelabelOutcome, String> {
     let (discovered, labels) = populate_labels(address, group, job)?;
     match labels {
         None => Ok(RelabelOutcome::Dropped(discovered)),
@@ -225,10 +231,13 @@ pub(crate) fn redacted_labels(labels: &Labels) -> Labels {
     let redacted = labels.iter().map(|(name, value)| match name {
         ADDRESS => (name, redacted_address(value)),
         "__meta_url" => (name, redact_url(value).into()),
-        _ if is_secret_label(name) => (name, MASK.into()),
+        _ if is_secret_url_parameter_label(name) => (name, MASK.into()),
         _ => (name, redact_urls(value)),
     });
-    match labels.iter().any(|(name, value)| is_secret_label(name) || value.contains(['@', '%', '?'])) {
+    match labels
+        .iter()
+        .any(|(name, value)| is_secret_url_parameter_label(name) || value.contains(['@', '%', '?']))
+    {
         true => Labels::from_pairs(redacted).unwrap_or_else(|_| Labels::empty()),
         false => labels.clone(),
     }
@@ -275,12 +284,12 @@ impl Target {
         };
         let address = labels.get(ADDRESS).unwrap_or("");
         let default_instance = default_instance_label(address, job.loopback_name.as_deref());
-        let without_timing = labels.filter_by_name(|name| name != INTERVAL && name != TIMEOUT);
+        let without_timing = labels.filter_labels_by_name(|name| name != INTERVAL && name != TIMEOUT);
 
         Ok(Self {
             key: hash(labels, ""),
             id: hash(&without_timing, &job.job_name),
-            labels: labels.filter_by_name(|name| !name.starts_with("__")),
+            labels: labels.filter_labels_by_name(|name| !name.starts_with("__")),
             is_node_local: job.own
                 || is_loopback_address(address) && labels.get(INSTANCE) == Some(&default_instance),
             interval: duration(INTERVAL)?,
@@ -316,7 +325,7 @@ fn build_scrape_url(labels: &Labels, params: &BTreeMap<String, Vec<String>>) -> 
     let get = |name| labels.get(name).unwrap_or("");
     let path = get(METRICS_PATH);
     let slash = if path.is_empty() || path.starts_with('/') { "" } else { "/" };
-    let mut url = format!("{}://{}{slash}{}", get(SCHEME), get(ADDRESS), escape_path(path));
+    let mut url = format!("{}://{}{slash}{}", get(SCHEME), get(ADDRESS), escape_url_path(path));
 
     let mut separator = '?';
     for (name, values) in &params {
@@ -335,7 +344,7 @@ fn build_scrape_url(labels: &Labels, params: &BTreeMap<String, Vec<String>>) -> 
 }
 
 /// Escapes the path of a URL as Go's `net/url` does.
-fn escape_path(path: &str) -> String {
+fn escape_url_path(path: &str) -> String {
     const ESCAPED: &AsciiSet = &NOT_UNRESERVED
         .remove(b'$')
         .remove(b'&')
@@ -478,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn interval_changes_target_key_but_not_staleness_id() {
+    fn scrape_interval_changes_target_key_but_not_staleness_id() {
         let build = |interval: &str, path: &str| {
             let group = TargetGroup {
                 targets: vec!["a".into()],

@@ -20,12 +20,12 @@ use model::seam::{FencingToken, RejectReason, ScrapeMark, WriteReport};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::append::{AppendError, AppendStats, ScrapeInput, append_scrape};
+use crate::append::{AppendError, AppendStats, ScrapeInput, parse_scrape_into_samples};
 use crate::buffer::{Delivery, deliver_scrape};
 use crate::cache::SeriesCache;
 use crate::config::{DEFAULT_BODY_LIMIT, JobConfig};
 use crate::job::{JobRuntime, PoolShared};
-use crate::report::{ExtraReport, Report, ReportLabels, build_scrape_batch, end_marker_batch};
+use crate::report::{ExtraReport, Report, ReportLabels, build_scrape_batch, build_target_staleness_batch};
 use crate::schedule::Schedule;
 use crate::self_scrape::{OwnMetrics, SelfScrapeResponse};
 use crate::sharding::{HANDOVER_DELAY_MS, OwnedSince, Ownership, job_id};
@@ -35,7 +35,7 @@ use crate::target::Target;
 /// Bodies up to this size are parsed inline (about a millisecond); larger ones on a blocking
 /// thread.
 const INLINE_BYTES: usize = 128 << 10;
-/// Bodies over this size are parsed one at a time on a node.
+/// Each node parses only one scrape body over this size, in bytes, at a time.
 const HUGE_BYTES: usize = 4 << 20;
 
 /// The maximum time between write ticks. Scrapes are stored together at these ticks, so that they
@@ -75,15 +75,15 @@ impl OversizeBackoff {
     }
 
     /// Returns whether the target is in backoff, so that its body is likely to be too large again.
-    fn is_active(&self) -> bool {
+    fn is_backing_off(&self) -> bool {
         self.backoff_scrapes > 0
     }
 
     /// Records a failed fetch and returns the error message to report. A single timeout of a large
     /// body does not start a backoff, since the network may have stalled.
-    fn record_failure(&mut self, error: &FetchError) -> String {
+    fn record_failed_fetch(&mut self, error: &FetchError) -> String {
         let too_large = matches!(error, FetchError::TooLarge);
-        let timed_out = matches!(error, FetchError::Timeout { read, .. } if self.is_active() || *read > BACKOFF_BODY_LIMIT);
+        let timed_out = matches!(error, FetchError::Timeout { read, .. } if self.is_backing_off() || *read > BACKOFF_BODY_LIMIT);
 
         if too_large && self.remaining_scrapes > 0 {
             self.remaining_scrapes -= 1;
@@ -150,15 +150,17 @@ impl OwnershipPeriod {
         Self::new(None, OwnedSince { epoch: 0, from: i64::MIN })
     }
 
-    /// Creates an open-ended ownership period with the start time and epoch of `since`.
+    /// Creates an open-ended period in which this node owns a scrape target, with the start time
+    /// and epoch of `since`.
     pub(crate) fn new(bucket: Option<u16>, since: OwnedSince) -> Self {
         let epoch = AtomicU64::new(since.epoch);
         let until = AtomicI64::new(i64::MAX);
         Self { bucket, from: since.from, epoch, until }
     }
 
-    /// Updates the epoch after a reassignment of the bucket that left the target on this node.
-    pub(crate) fn update_epoch(&self, since: OwnedSince) {
+    /// Updates the ownership epoch after the target's sharding bucket was reassigned but stayed on
+    /// this node.
+    pub(crate) fn update_ownership_epoch(&self, since: OwnedSince) {
         self.epoch.store(since.epoch, Ordering::Relaxed);
     }
 
@@ -170,7 +172,7 @@ impl OwnershipPeriod {
     }
 
     /// Returns whether the scrape scheduled for `due` belongs to another node.
-    fn has_ended(&self, due: i64) -> bool {
+    fn has_ownership_ended_by(&self, due: i64) -> bool {
         due >= self.until.load(Ordering::Relaxed)
     }
 
@@ -183,12 +185,12 @@ impl OwnershipPeriod {
 impl TargetLoop {
     /// Scrapes until the target is removed or another node owns it. At shutdown, the future is
     /// dropped at any await point.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run_scrape_loop(self) {
         let clock = &self.shared.clock;
         let schedule = Schedule::new(
             self.target.interval,
             self.target.key,
-            self.shared.offset_seed(self.ownership.bucket),
+            self.shared.scrape_offset_seed(self.ownership.bucket),
         );
         let mut next = schedule.first_scrape_at_or_after(self.ownership.from.max(clock.now_ms()));
         let mut scraper = match Scraper::new(&self) {
@@ -199,8 +201,8 @@ impl TargetLoop {
             }
         };
 
-        // A sharded target needs an end marker even if this loop never scrapes it, because another
-        // node may have scraped it before.
+        // The series of a sharded target must be marked stale on its removal even if this loop
+        // never scrapes it, because another node may have scraped it before.
         let mut needs_end_marker = self.ownership.bucket.is_some();
         loop {
             tokio::select! {
@@ -210,14 +212,14 @@ impl TargetLoop {
             }
 
             let now = clock.now_ms();
-            let due = schedule.scheduled_time(now);
+            let due = schedule.scheduled_scrape_time_for(now);
             // Start no scrape after ownership has ended or during a shutdown. A shutdown waits only
             // for scrapes that are being stored, so a new one would be cancelled.
-            if self.ownership.has_ended(due) || self.shared.pending_writes.is_closed() {
+            if self.ownership.has_ownership_ended_by(due) || self.shared.pending_writes.is_closed() {
                 return;
             }
 
-            let timestamp = schedule.aligned_timestamp(now);
+            let timestamp = schedule.aligned_scrape_timestamp(now);
             let token = self.ownership.fencing_token(due);
             let scrape =
                 std::panic::AssertUnwindSafe(scraper.scrape_and_store(timestamp, token)).catch_unwind().await;
@@ -231,7 +233,8 @@ impl TargetLoop {
         }
 
         if needs_end_marker {
-            write_end_marker(&self.shared, &self.pool.name, &self.target, self.ownership.bucket).await;
+            mark_removed_target_stale(&self.shared, &self.pool.name, &self.target, self.ownership.bucket)
+                .await;
         }
     }
 }
@@ -245,12 +248,17 @@ async fn sleep_until(shared: &Shared, deadline_ms: i64) {
 /// Writes the end marker of a removed target of `job`: an empty scrape that marks its series stale.
 /// As in upstream, it waits a little over two intervals, since the target may come back. If the
 /// target is in a `bucket`, only the node that owns the bucket by then writes the marker.
-pub(crate) async fn write_end_marker(shared: &Arc<Shared>, job: &str, target: &Target, bucket: Option<u16>) {
+pub(crate) async fn mark_removed_target_stale(
+    shared: &Arc<Shared>,
+    job: &str,
+    target: &Target,
+    bucket: Option<u16>,
+) {
     let interval = target.interval;
-    let schedule = Schedule::new(interval, target.key, shared.offset_seed(bucket));
+    let schedule = Schedule::new(interval, target.key, shared.scrape_offset_seed(bucket));
     sleep_until(
         shared,
-        schedule.first_scrape_at_or_after(schedule.scheduled_time(shared.clock.now_ms()) + 1),
+        schedule.first_scrape_at_or_after(schedule.scheduled_scrape_time_for(shared.clock.now_ms()) + 1),
     )
     .await;
     let timestamp = shared.clock.now_ms();
@@ -270,7 +278,13 @@ pub(crate) async fn write_end_marker(shared: &Arc<Shared>, job: &str, target: &T
     };
 
     let mark = ScrapeMark { target: target.id, timestamp };
-    deliver_scrape(shared, target.id, end_marker_batch(&shared.options.tenant, mark, token), interval).await;
+    deliver_scrape(
+        shared,
+        target.id,
+        build_target_staleness_batch(&shared.options.tenant, mark, token),
+        interval,
+    )
+    .await;
 }
 
 /// The state of one target that is kept between scrapes.
@@ -308,7 +322,7 @@ impl Scraper {
             target: Arc::clone(&target_loop.target),
             health: Arc::clone(&target_loop.health),
             url: Url::parse(&target_loop.target.url),
-            headers: build_request_headers(&runtime.job, target_loop.target.timeout)?,
+            headers: build_scrape_request_headers(&runtime.job, target_loop.target.timeout)?,
             cache: report_labels.new_series_cache(),
             report_labels,
             oversize_backoff: OversizeBackoff::default(),
@@ -323,7 +337,7 @@ impl Scraper {
         self.apply_reloaded_config();
         let shared = Arc::clone(&self.shared);
         let started = shared.clock.monotonic_time();
-        let mut outcome = self.fetch_and_append(timestamp).await;
+        let mut outcome = self.fetch_and_parse_scrape(timestamp).await;
         let duration = (shared.clock.monotonic_time() - started).as_secs_f64();
 
         shared.metrics.scrapes.inc();
@@ -379,7 +393,7 @@ impl Scraper {
         }
 
         if let Some(cached_body) = cached_body {
-            self.cache.save_fast_path_template(cached_body, &batch.series);
+            self.cache.save_scrape_template(cached_body, &batch.series);
         }
         // Call `finish_scrape` only after the batch is built, since cache eviction moves the labels
         // that the batch refers to.
@@ -395,7 +409,7 @@ impl Scraper {
 
         let sent = (batch.samples.len() + batch.histograms.len()) as u64;
         let _storing = shared.pending_writes.token();
-        self.wait_for_write_tick().await;
+        self.wait_for_batched_write_time().await;
         let warning = match deliver_scrape(&shared, self.target.id, batch, self.target.interval).await {
             Delivery::Stored(written) => {
                 // Series that were rejected by the series limit may have lost their metadata too,
@@ -419,7 +433,7 @@ impl Scraper {
     }
 
     /// Waits for the next tick at which scrapes are stored together.
-    async fn wait_for_write_tick(&self) {
+    async fn wait_for_batched_write_time(&self) {
         let tick_ms = MAX_WRITE_TICK_INTERVAL.min(self.target.interval / 15).as_millis().max(1) as i64;
         let remaining_ms = tick_ms - self.shared.clock.now_ms().rem_euclid(tick_ms);
         tokio::select! {
@@ -436,7 +450,7 @@ impl Scraper {
             return;
         }
 
-        self.cache.clear_fast_path_template();
+        self.cache.clear_scrape_template();
         if !configs_yield_same_labels(&runtime.job, &self.runtime.job) {
             self.cache = self.report_labels.new_series_cache();
         }
@@ -444,7 +458,7 @@ impl Scraper {
             self.oversize_backoff = OversizeBackoff::default();
         }
 
-        match build_request_headers(&runtime.job, self.target.timeout) {
+        match build_scrape_request_headers(&runtime.job, self.target.timeout) {
             Ok(headers) => self.headers = headers,
             Err(error) => {
                 tracing::warn!(job = %self.pool.name, %error, "failed to build the headers of a scrape")
@@ -453,14 +467,16 @@ impl Scraper {
         self.runtime = runtime;
     }
 
-    async fn fetch_and_append(&mut self, timestamp: i64) -> ScrapeOutcome {
+    async fn fetch_and_parse_scrape(&mut self, timestamp: i64) -> ScrapeOutcome {
         let failed = |error: String, body_bytes: f64| ScrapeOutcome {
             appended: AppendStats::default(),
             error: Some(error),
             body_bytes,
         };
 
-        if let Some(error) = self.target.unsupported_reason.clone().or_else(|| self.pool.forced_error()) {
+        if let Some(error) =
+            self.target.unsupported_reason.clone().or_else(|| self.pool.job_wide_scrape_error())
+        {
             return failed(error, 0.0);
         }
         let url = match &self.url {
@@ -474,7 +490,7 @@ impl Scraper {
             url,
             headers: &self.headers,
             body_limit: self.oversize_backoff.effective_body_limit(body_limit),
-            paced: self.oversize_backoff.is_active(),
+            paced: self.oversize_backoff.is_backing_off(),
             timeout: self.target.timeout,
         };
         let fetched = match self.shared.options.own_metrics.as_ref().filter(|_| job.own) {
@@ -489,7 +505,7 @@ impl Scraper {
             }
             Err(error) => {
                 let too_large = matches!(error, FetchError::TooLarge);
-                let mut message = self.oversize_backoff.record_failure(&error);
+                let mut message = self.oversize_backoff.record_failed_fetch(&error);
                 if too_large && job.body_size_limit == 0 {
                     message.push_str(&format!(
                         ": {} MiB when the job sets no body_size_limit",
@@ -502,7 +518,7 @@ impl Scraper {
         };
 
         let body_bytes = response.body.len() as f64;
-        match self.parse_response(response, timestamp, job).await {
+        match self.parse_scrape_response(response, timestamp, job).await {
             Ok((appended, error)) => ScrapeOutcome { appended, error, body_bytes },
             Err(error) => failed(error, body_bytes),
         }
@@ -519,7 +535,7 @@ impl Scraper {
 
     /// Parses a body: inline if it is small, otherwise on a blocking thread so that it does not
     /// delay other targets.
-    async fn parse_response(
+    async fn parse_scrape_response(
         &mut self,
         response: FetchResponse,
         timestamp: i64,
@@ -548,7 +564,7 @@ impl Scraper {
                 target: &target.labels,
                 type_and_unit_labels,
             };
-            let (appended, result) = append_scrape(&input, &job, cache);
+            let (appended, result) = parse_scrape_into_samples(&input, &job, cache);
             let error = result.err().map(|error| {
                 match error {
                     AppendError::SampleLimit => metrics.sample_limit.inc(),
@@ -628,7 +644,7 @@ fn configs_yield_same_labels(a: &JobConfig, b: &JobConfig) -> bool {
             == (b.label_limit, b.label_name_length_limit, b.label_value_length_limit)
 }
 
-fn build_request_headers(
+fn build_scrape_request_headers(
     job: &JobConfig,
     timeout: Duration,
 ) -> Result<Vec<(HeaderName, HeaderValue)>, String> {

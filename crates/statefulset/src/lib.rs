@@ -116,7 +116,7 @@ impl StatefulSet {
 
         // Ignore a failure to read the StatefulSet: storage must start even without the Kubernetes
         // API server. `reconcile_periodically` reports the error.
-        if let Ok(spec) = set.fetch_spec().await {
+        if let Ok(spec) = set.fetch_statefulset_spec().await {
             set.bootstrap_expect = spec.replicas.max(1);
         }
         Ok(Some(set))
@@ -129,7 +129,7 @@ impl StatefulSet {
     }
 
     /// Returns whether this node bootstraps the cluster without other nodes.
-    pub fn bootstraps_alone(&self) -> bool {
+    pub fn is_sole_bootstrap_node(&self) -> bool {
         self.bootstrap_expect == 1 && self.pod_ordinal(&self.pod) == Some(0)
     }
 
@@ -138,17 +138,18 @@ impl StatefulSet {
     }
 
     /// Returns whether a scale-down removes `node`. Scaling to zero only stops the cluster.
-    fn is_surplus(&self, node: &str, spec: &StatefulSetSpec) -> bool {
+    fn is_removed_by_scale_down(&self, node: &str, spec: &StatefulSetSpec) -> bool {
         spec.replicas > 0 && self.pod_ordinal(node).is_some_and(|ordinal| ordinal >= spec.replicas)
     }
 
-    async fn get_resource(&self, group: &str, path: &str) -> Result<Value, ApiError> {
+    async fn get_kubernetes_resource(&self, group: &str, path: &str) -> Result<Value, ApiError> {
         let client = self.client.as_ref().map_err(ApiError::from_message)?;
         client.get(&format!("/{group}/namespaces/{}/{path}", self.namespace)).await
     }
 
-    async fn fetch_spec(&self) -> Result<StatefulSetSpec, ApiError> {
-        let set = self.get_resource("apis/apps/v1", &format!("statefulsets/{}", self.name)).await?;
+    async fn fetch_statefulset_spec(&self) -> Result<StatefulSetSpec, ApiError> {
+        let set =
+            self.get_kubernetes_resource("apis/apps/v1", &format!("statefulsets/{}", self.name)).await?;
         let replicas = set["spec"]["replicas"].as_u64().and_then(|count| usize::try_from(count).ok());
         let replicas =
             replicas.ok_or_else(|| ApiError::from_message("the StatefulSet has no spec.replicas"))?;
@@ -163,7 +164,10 @@ impl StatefulSet {
 
     async fn fetch_pods(&self, spec: &StatefulSetSpec) -> Result<Pods, ApiError> {
         let list = self
-            .get_resource("api/v1", &format!("pods?labelSelector={}", percent_encode(&spec.selector)))
+            .get_kubernetes_resource(
+                "api/v1",
+                &format!("pods?labelSelector={}", percent_encode(&spec.selector)),
+            )
             .await?;
         let deletion = |metadata: &Value| {
             // Kubernetes sets `deletionTimestamp` to the end of the grace period, not to the time

@@ -1,4 +1,4 @@
-//! Whether the Raft groups of this node keep their quorums without it. A pure function of the cluster status.
+//! Computes from the cluster status whether this node's Raft groups keep their quorums if it stops.
 
 use model::NodeId;
 use model::seam::{ClusterStatus, ReplicaView};
@@ -15,7 +15,10 @@ pub(super) enum QuorumImpact {
 
 /// Returns the worst effect of stopping this node on any group. `is_stopping` selects the nodes
 /// that still respond but must not be counted on.
-pub(super) fn quorum_impact(status: &ClusterStatus, is_stopping: impl Fn(&str) -> bool) -> QuorumImpact {
+pub(super) fn quorum_impact_of_stopping_node(
+    status: &ClusterStatus,
+    is_stopping: impl Fn(&str) -> bool,
+) -> QuorumImpact {
     let name = |node: NodeId| {
         status.members.iter().find(|member| member.node == node).map_or("", |member| &member.name)
     };
@@ -30,14 +33,16 @@ pub(super) fn quorum_impact(status: &ClusterStatus, is_stopping: impl Fn(&str) -
 
     let groups = shards.chain([("the meta group".to_owned(), meta.collect())]);
     groups
-        .map(|(group, replicas)| group_impact(&group, &replicas, name(status.node), &is_stopping))
+        .map(|(group, replicas)| {
+            quorum_impact_on_raft_group(&group, &replicas, name(status.node), &is_stopping)
+        })
         .max()
         .unwrap_or(QuorumImpact::None)
 }
 
-/// Returns the effect of stopping `local_node` on one group. A replica without a view is on an
-/// unreachable node, and is assumed to be a voter.
-fn group_impact(
+/// Returns the effect of stopping `local_node` on the quorum of one Raft group. A replica without a
+/// [`ReplicaView`] is on an unreachable node, and is assumed to be a voter.
+fn quorum_impact_on_raft_group(
     group: &str,
     replicas: &[(&str, Option<ReplicaView>)],
     local_node: &str,
@@ -77,9 +82,9 @@ fn group_impact(
 mod tests {
     use super::*;
 
-    /// Returns the impact for replicas with the given states, which also serve as node names. The
-    /// first replica is this node's.
-    fn impact_for_states(states: &str) -> QuorumImpact {
+    /// Returns the effect on a quorum of stopping this node, for replicas in the space-separated
+    /// `states`, which also serve as node names. The first replica is this node's.
+    fn quorum_impact_for_replica_states(states: &str) -> QuorumImpact {
         let view = |state| ReplicaView {
             is_voter: state != "learner",
             ready: state != "behind",
@@ -88,7 +93,7 @@ mod tests {
         };
         let replicas: Vec<_> =
             states.split(' ').map(|state| (state, (state != "down").then(|| view(state)))).collect();
-        group_impact("g", &replicas, replicas[0].0, |node| node == "stopping")
+        quorum_impact_on_raft_group("g", &replicas, replicas[0].0, |node| node == "stopping")
     }
 
     #[test]
@@ -101,7 +106,7 @@ mod tests {
             "learner up up down",
             "own up up learner",
         ] {
-            assert_eq!(impact_for_states(states), QuorumImpact::None, "{states}");
+            assert_eq!(quorum_impact_for_replica_states(states), QuorumImpact::None, "{states}");
         }
 
         for (states, awaited) in [
@@ -115,10 +120,10 @@ mod tests {
             ("own up", "a change of its voters"),
         ] {
             assert_eq!(
-                impact_for_states(states),
+                quorum_impact_for_replica_states(states),
                 QuorumImpact::Loses(format!("g would lose its quorum; waiting for {awaited}"))
             );
         }
-        assert_eq!(impact_for_states("own down down"), QuorumImpact::AlreadyLost);
+        assert_eq!(quorum_impact_for_replica_states("own down down"), QuorumImpact::AlreadyLost);
     }
 }

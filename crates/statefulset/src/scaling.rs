@@ -19,24 +19,25 @@ const DRAINED_PREFIX: &str = "statefulset/drained/";
 impl StatefulSet {
     /// Keeps the members in line with the StatefulSet. Returns only if the node must restart,
     /// because the size changed before the cluster was bootstrapped.
-    pub async fn reconcile_periodically(&self, replication: &Replication) {
+    pub async fn reconcile_members_periodically(&self, replication: &Replication) {
         loop {
             let is_empty = || replication.identity().membership == MembershipState::Empty;
-            let outcome = match self.fetch_spec().await {
+            let outcome = match self.fetch_statefulset_spec().await {
                 Ok(spec) if spec.replicas == 0 => Ok(()),
                 Ok(spec)
                     if is_empty()
                         && spec.replicas != self.bootstrap_expect
-                        && !self.is_surplus(&self.pod, &spec) =>
+                        && !self.is_removed_by_scale_down(&self.pod, &spec) =>
                 {
                     return tracing::info!(
                         replicas = spec.replicas,
                         "the StatefulSet was scaled before this node joined a cluster; restarting"
                     );
                 }
-                Ok(spec) => {
-                    self.reconcile_members(replication, &spec).await.context("the scale-down is blocked")
-                }
+                Ok(spec) => self
+                    .drain_and_remove_surplus_members(replication, &spec)
+                    .await
+                    .context("the scale-down is blocked"),
                 Err(error) => Err(error).context(
                     "failed to read the StatefulSet, so updates and scale-downs can cost the quorum",
                 ),
@@ -44,7 +45,7 @@ impl StatefulSet {
 
             self.errors.inc_by(outcome.is_err().into());
             let problem = outcome.err().map(|error| format!("{error:#}"));
-            if replication.set_status_note("statefulset", problem.as_deref())
+            if replication.set_cluster_status_note("statefulset", problem.as_deref())
                 && let Some(problem) = problem
             {
                 tracing::error!("{problem}");
@@ -56,7 +57,11 @@ impl StatefulSet {
     /// Drains and removes the members that a scale-down made surplus. If the scale-down is
     /// reverted, only those members are undrained. Every node tracks them, but only the meta
     /// group's leader acts.
-    async fn reconcile_members(&self, replication: &Replication, spec: &StatefulSetSpec) -> Result<()> {
+    async fn drain_and_remove_surplus_members(
+        &self,
+        replication: &Replication,
+        spec: &StatefulSetSpec,
+    ) -> Result<()> {
         let members = replication.storage_node_names();
         if members.is_empty() {
             return Ok(());
@@ -65,8 +70,11 @@ impl StatefulSet {
         let records = replication.coordinator().scan_prefix(DRAINED_PREFIX.as_bytes())?;
         let recorded =
             records.iter().map(|(key, _)| String::from_utf8_lossy(&key[DRAINED_PREFIX.len()..]).into_owned());
-        let leaving: BTreeSet<_> =
-            members.into_iter().filter(|name| self.is_surplus(name, spec)).chain(recorded).collect();
+        let leaving: BTreeSet<_> = members
+            .into_iter()
+            .filter(|name| self.is_removed_by_scale_down(name, spec))
+            .chain(recorded)
+            .collect();
         self.surplus_nodes.set(i64::try_from(leaving.len()).unwrap_or(i64::MAX));
         if leaving.is_empty() {
             return Ok(());
@@ -77,15 +85,15 @@ impl StatefulSet {
         for node in &leaving {
             let Some(member) = status.members.iter().find(|member| member.name == *node) else {
                 if is_leader {
-                    record_drain(replication, node, false).await?;
+                    persist_node_drain_flag(replication, node, false).await?;
                 }
                 continue;
             };
-            if !self.is_surplus(node, spec) {
+            if !self.is_removed_by_scale_down(node, spec) {
                 if is_leader {
                     tracing::info!(node, "the scale-down was reverted; undraining a node");
                     replication.set_drained(node.clone(), false, false).await?;
-                    record_drain(replication, node, false).await?;
+                    persist_node_drain_flag(replication, node, false).await?;
                 }
             } else if !member.drained {
                 self.check_enough_nodes_remain(&status, spec)?;
@@ -118,7 +126,7 @@ impl StatefulSet {
         let remaining = status
             .members
             .iter()
-            .filter(|member| member.is_storage_node && !self.is_surplus(&member.name, spec))
+            .filter(|member| member.is_storage_node && !self.is_removed_by_scale_down(&member.name, spec))
             .count();
         ensure!(
             remaining >= factor,
@@ -129,14 +137,14 @@ impl StatefulSet {
     }
 }
 
-async fn record_drain(replication: &Replication, node: &str, is_drained: bool) -> Result<()> {
+async fn persist_node_drain_flag(replication: &Replication, node: &str, is_drained: bool) -> Result<()> {
     let write = (format!("{DRAINED_PREFIX}{node}").into_bytes(), is_drained.then(|| vec![1]));
     replication.coordinator().compare_and_set(Vec::new(), vec![write]).await?;
     Ok(())
 }
 
 async fn drain_surplus_node(replication: &Replication, node: &str) -> Result<()> {
-    record_drain(replication, node, true).await?;
+    persist_node_drain_flag(replication, node, true).await?;
     match replication.set_drained(node.to_owned(), true, false).await {
         // The pod is already deleted, so accept replicas in fewer zones rather than lose the
         // replicas together with the pod.

@@ -8,7 +8,7 @@ use model::seam::{ClusterStatus, ClusterView as _};
 use replication::{Operator, Replication};
 use tokio::time::Instant;
 
-use super::quorum::{QuorumImpact, quorum_impact};
+use super::quorum::{QuorumImpact, quorum_impact_of_stopping_node};
 use super::{Pods, StatefulSet, StatefulSetSpec};
 
 /// The poll interval while a shutdown is delayed. It must be at least a second, the resolution of
@@ -30,7 +30,7 @@ impl StatefulSet {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let read = async {
-                let spec = self.fetch_spec().await?;
+                let spec = self.fetch_statefulset_spec().await?;
                 self.fetch_pods(&spec).await.map(|pods| (spec, pods))
             };
             match read.await {
@@ -58,10 +58,12 @@ impl StatefulSet {
             // Read the cluster status after the pods, so that a pod that has disappeared from the
             // pod list does not count as running.
             let status = replication.cluster_status().await;
-            let reason = if self.is_surplus(&self.pod, spec) {
+            let reason = if self.is_removed_by_scale_down(&self.pod, spec) {
                 self.unfinished_drain_reason(replication, &status, spec).await
             } else {
-                let impact = quorum_impact(&status, |node| self.is_ahead_in_shutdown_queue(node, spec, pods));
+                let impact = quorum_impact_of_stopping_node(&status, |node| {
+                    self.is_ahead_in_shutdown_queue(node, spec, pods)
+                });
                 lost_since = matches!(impact, QuorumImpact::AlreadyLost)
                     .then(|| lost_since.unwrap_or_else(Instant::now));
                 match impact {
@@ -83,7 +85,7 @@ impl StatefulSet {
 
             self.shutdown_delayed.set(1);
             let note = format!("pod {} is deleted and delays its shutdown: {reason}", self.pod);
-            if replication.set_status_note("shutdown", Some(&note)) {
+            if replication.set_cluster_status_note("shutdown", Some(&note)) {
                 tracing::warn!("{note}");
             }
         }
@@ -93,7 +95,8 @@ impl StatefulSet {
     /// not in the queue: they stay until they are drained.
     fn is_ahead_in_shutdown_queue(&self, node: &str, spec: &StatefulSetSpec, pods: &Pods) -> bool {
         let position = |name: &str| Some((pods.get(name)?.as_ref()?.requested_ms, self.pod_ordinal(name)));
-        !self.is_surplus(node, spec) && position(node).is_some_and(|other| Some(other) < position(&self.pod))
+        !self.is_removed_by_scale_down(node, spec)
+            && position(node).is_some_and(|other| Some(other) < position(&self.pod))
     }
 
     async fn unfinished_drain_reason(

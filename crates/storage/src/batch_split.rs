@@ -21,12 +21,13 @@ use crate::histogram_sum;
 
 /// The fixed overhead of a log entry in bytes.
 const ENTRY_BYTES: usize = 256;
-/// The estimated encoded size in bytes of the definitions of a series and its source, excluding
-/// their strings.
+/// The estimated encoded size in bytes of the definitions of a series and of its scrape source (job
+/// and instance), excluding their strings.
 const SERIES_BYTES: usize = 64;
-/// The estimated encoded size in bytes of a row, excluding its samples.
+/// The estimated encoded size in bytes of a row (one target's samples at one timestamp), excluding
+/// the samples themselves.
 const ROW_BYTES: usize = 36;
-/// The estimated encoded size in bytes of a sample in a row.
+/// The estimated encoded size in bytes of one float sample in a log entry.
 const SAMPLE_BYTES: usize = 14;
 /// The estimated encoded size in bytes of a start timestamp.
 const START_BYTES: usize = 24;
@@ -39,7 +40,7 @@ const NUMBER_BYTES: usize = 11;
 /// were committed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Positions in a batch's lists of samples and histograms.
+/// A pair of indexes: one into a write batch's float samples, and one into its histograms.
 type BatchOffsets = (usize, usize);
 
 /// The part of an oversized write batch that goes into one of its pieces.
@@ -52,13 +53,13 @@ enum PieceContent {
     Mark,
 }
 
-/// The pieces into which an oversized write batch is split. Each piece is planned only after the
-/// previous one is applied.
+/// The sub-batches (pieces) into which an oversized write batch is split. The log entry of each is
+/// built only after that of the previous one is applied.
 #[derive(Debug)]
 pub struct BatchPieces {
     batch: Arc<ShardBatch>,
     pending: VecDeque<PieceContent>,
-    /// For each series of the piece that `next` last returned, the index of that series in the
+    /// For each series of the sub-batch that `next` last returned, the index of that series in the
     /// original batch.
     origins: Vec<usize>,
     report: ShardReport,
@@ -71,12 +72,12 @@ impl BatchPieces {
     ///
     /// A label set, histogram or exemplar that exceeds the limit by itself is rejected, and the
     /// rest is stored.
-    pub fn split_if_too_large(batch: &Arc<ShardBatch>, max_bytes: usize) -> Option<Self> {
+    pub fn split_batch_if_too_large(batch: &Arc<ShardBatch>, max_bytes: usize) -> Option<Self> {
         let tenant_len = batch.tenant.as_ref().map_or(0, |tenant_len| tenant_len.as_str().len());
         let limit = max_bytes.saturating_sub(ENTRY_BYTES + 2 * tenant_len).max(1);
 
-        // Nearly all batches have only floats and metadata, and fit even if each sample has a
-        // separate row.
+        // Nearly all batches have only floats and metadata, and fit into one log entry even if
+        // every sample needs its own row header.
         let float_bytes = batch.samples.len() * (SAMPLE_BYTES + ROW_BYTES + START_BYTES)
             + batch.series.iter().map(max_definition_size).sum::<usize>();
         let metadata_bytes =
@@ -91,7 +92,7 @@ impl BatchPieces {
         let mut splitter =
             Splitter { max_bytes: limit, pieces: Vec::new(), last_piece_bytes: 0, total_bytes: 0 };
         let mut report = ShardReport { refs: vec![None; batch.series.len()], ..ShardReport::default() };
-        split_samples(batch, &mut splitter, &mut report);
+        split_samples_into_sub_batches(batch, &mut splitter, &mut report);
         for (index, (series, exemplar)) in batch.exemplars.iter().enumerate() {
             let series_index = *series as usize;
             if batch.series.get(series_index).is_some_and(|series| max_definition_size(series) > limit) {
@@ -101,7 +102,7 @@ impl BatchPieces {
                     exemplar.timestamp,
                     RejectReason::ExemplarWithoutSeries,
                 );
-            } else if !splitter.try_add_item(
+            } else if !splitter.try_add_to_sub_batch(
                 PieceContent::Exemplars(index..index + 1),
                 RECORD_BYTES + exemplar.labels.as_bytes().len(),
             ) {
@@ -111,7 +112,7 @@ impl BatchPieces {
 
         for (index, item) in batch.metadata.iter().enumerate() {
             let bytes = metadata_bytes(item);
-            if !splitter.try_add_item(PieceContent::Metadata(index..index + 1), bytes) {
+            if !splitter.try_add_to_sub_batch(PieceContent::Metadata(index..index + 1), bytes) {
                 tracing::warn!(family = %item.family, bytes, max = limit, "metadata is too long to be stored");
             }
         }
@@ -135,7 +136,7 @@ impl BatchPieces {
         let batch = Arc::clone(&self.batch);
 
         let mut piece = match content {
-            PieceContent::Samples(from, until) => self.build_samples_piece(&batch, from, until),
+            PieceContent::Samples(from, until) => self.build_sub_batch_with_samples(&batch, from, until),
             PieceContent::Exemplars(range) => {
                 let mut wanted = vec![false; batch.series.len()];
                 for (series, _) in &batch.exemplars[range.clone()] {
@@ -143,7 +144,7 @@ impl BatchPieces {
                         *wanted = true;
                     }
                 }
-                let mut piece = self.build_piece_with_series(|index| wanted[index]);
+                let mut piece = self.build_sub_batch_with_series(|index| wanted[index]);
                 let exemplars = batch.exemplars[range].iter().filter_map(|(series, exemplar)| {
                     let index = self.origins.binary_search(&(*series as usize)).ok()?;
                     Some((index as u32, exemplar.clone()))
@@ -152,15 +153,16 @@ impl BatchPieces {
                 piece
             }
             PieceContent::Metadata(range) => {
-                let mut piece = self.build_piece_with_series(|_| false);
+                let mut piece = self.build_sub_batch_with_series(|_| false);
                 piece.metadata = batch.metadata[range].to_vec();
                 piece
             }
             PieceContent::Mark => {
                 let refs = std::mem::take(&mut self.report.refs);
                 self.report.refs = refs.clone();
-                // Leave out series that have no ref, because all their samples were rejected.
-                let mut piece = self.build_piece_with_series(|index| {
+                // Leave out the series that were assigned no ref (series id) because all their
+                // samples were rejected.
+                let mut piece = self.build_sub_batch_with_series(|index| {
                     refs[index].is_some() || matches!(batch.series[index], ShardSeries::Known(_))
                 });
                 piece.scrape = batch.scrape;
@@ -174,9 +176,9 @@ impl BatchPieces {
         Some(Arc::new(piece))
     }
 
-    /// Merges the write report of the piece that `next` last returned into the report of the whole
-    /// batch.
-    pub fn merge_report(&mut self, report: ShardReport) {
+    /// Merges the write report of the sub-batch that `next` last returned into the report of the
+    /// whole batch.
+    pub fn merge_sub_batch_write_report(&mut self, report: ShardReport) {
         let merged = &mut self.report;
         merged.incarnation = report.incarnation;
         for (origin, reference) in self.origins.iter().zip(report.refs) {
@@ -196,10 +198,10 @@ impl BatchPieces {
         merged.totals.extend(totals.map(|total| RunningTotal { series: origin(total.series), ..total }));
     }
 
-    /// Converts the write error of the piece that `next` last returned into an error of the whole
-    /// batch. If a leader change lost series refs that only earlier pieces had introduced, the
-    /// batch must be resent unchanged.
-    pub fn to_batch_error(&self, error: ShardWriteError) -> ShardWriteError {
+    /// Converts the write error of the sub-batch that `next` last returned into an error of the
+    /// whole batch. If a leader change lost series refs that only earlier sub-batches had
+    /// introduced, the batch must be resent unchanged.
+    pub fn to_whole_batch_write_error(&self, error: ShardWriteError) -> ShardWriteError {
         let had_refs = self.batch.series.iter().any(|series| matches!(series, ShardSeries::Known(_)));
         match error {
             ShardWriteError::UnknownRefs if !had_refs => ShardWriteError::Failed(Failure::unavailable(
@@ -210,21 +212,23 @@ impl BatchPieces {
         }
     }
 
-    /// Returns the report of the whole batch, once every piece is committed.
-    pub fn into_report(self) -> ShardReport {
+    /// Returns the write report of the whole batch, once all its sub-batches are committed.
+    pub fn into_write_report(self) -> ShardReport {
         self.report
     }
 
-    /// Builds a piece of the split batch with the samples and histograms between two offsets.
-    fn build_samples_piece(
+    /// Builds a sub-batch with the samples and histograms of `batch` between the offsets `from` and
+    /// `until`.
+    fn build_sub_batch_with_samples(
         &mut self,
         batch: &ShardBatch,
         from: BatchOffsets,
         until: BatchOffsets,
     ) -> ShardBatch {
         let ranges_of = |index: usize| {
-            let first = index.checked_sub(1).map_or((0, 0), |before| series_end_offsets(batch, before));
-            let end = series_end_offsets(batch, index);
+            let first =
+                index.checked_sub(1).map_or((0, 0), |before| series_sample_end_offsets(batch, before));
+            let end = series_sample_end_offsets(batch, index);
             let samples = first.0.max(from.0)..end.0.min(until.0);
             let histograms = first.1.max(from.1)..end.1.min(until.1);
             (
@@ -233,7 +237,7 @@ impl BatchPieces {
             )
         };
 
-        let mut piece = self.build_piece_with_series(|index| {
+        let mut piece = self.build_sub_batch_with_series(|index| {
             let (samples, histograms) = ranges_of(index);
             !samples.is_empty() || !histograms.is_empty()
         });
@@ -249,9 +253,9 @@ impl BatchPieces {
         piece
     }
 
-    /// Builds a piece of the split batch that lists the series passing `is_wanted`, without any
-    /// data yet. A series whose ref an earlier piece returned is listed by that ref.
-    fn build_piece_with_series(&mut self, is_wanted: impl Fn(usize) -> bool) -> ShardBatch {
+    /// Builds a sub-batch that lists the series passing `is_wanted`, without any data yet. A series
+    /// whose ref an earlier sub-batch returned is listed by that ref.
+    fn build_sub_batch_with_series(&mut self, is_wanted: impl Fn(usize) -> bool) -> ShardBatch {
         let batch = &self.batch;
         let is_known = |index: usize| matches!(batch.series[index], ShardSeries::Known(_));
         let has_known_series = (0..batch.series.len()).any(|index| is_known(index) && is_wanted(index));
@@ -295,19 +299,20 @@ impl BatchPieces {
     }
 }
 
-/// Groups the items of a batch into pieces of bounded size.
+/// Groups the samples, exemplars and metadata of a write batch into sub-batches (pieces) of bounded
+/// size.
 struct Splitter {
     max_bytes: usize,
     pieces: Vec<PieceContent>,
-    /// The size in bytes of the piece that is currently being filled.
+    /// The size in bytes of the sub-batch that is currently being filled.
     last_piece_bytes: usize,
     total_bytes: usize,
 }
 
 impl Splitter {
-    /// Adds an item of size `bytes` to the last piece, or starts a new piece. Returns `false` if
-    /// the item is too large for any piece.
-    fn try_add_item(&mut self, item: PieceContent, bytes: usize) -> bool {
+    /// Adds `item`, of size `bytes`, to the last sub-batch, or starts a new sub-batch. Returns
+    /// `false` if the item is too large for any sub-batch.
+    fn try_add_to_sub_batch(&mut self, item: PieceContent, bytes: usize) -> bool {
         if bytes > self.max_bytes {
             return false;
         }
@@ -340,7 +345,7 @@ impl Splitter {
     }
 }
 
-fn split_samples(batch: &ShardBatch, splitter: &mut Splitter, report: &mut ShardReport) {
+fn split_samples_into_sub_batches(batch: &ShardBatch, splitter: &mut Splitter, report: &mut ShardReport) {
     let start_bytes = if batch.starts.is_empty() { 0 } else { START_BYTES };
     // For a delta histogram the log entry stores the running total, which can have more buckets, so
     // reserve space for them.
@@ -349,7 +354,7 @@ fn split_samples(batch: &ShardBatch, splitter: &mut Splitter, report: &mut Shard
     let mut last_timestamp = None;
     let mut offsets: BatchOffsets = (0, 0);
     for (number, series) in batch.series.iter().enumerate() {
-        let until = series_end_offsets(batch, number);
+        let until = series_sample_end_offsets(batch, number);
         let too_large = max_definition_size(series) > splitter.max_bytes;
         let mut definition_bytes = max_definition_size(series);
 
@@ -359,7 +364,7 @@ fn split_samples(batch: &ShardBatch, splitter: &mut Splitter, report: &mut Shard
             last_timestamp = timestamp;
             let next = (offsets.0 + 1, offsets.1);
             if too_large
-                || !splitter.try_add_item(
+                || !splitter.try_add_to_sub_batch(
                     PieceContent::Samples(offsets, next),
                     definition_bytes + SAMPLE_BYTES + row_bytes + start_bytes,
                 )
@@ -373,7 +378,7 @@ fn split_samples(batch: &ShardBatch, splitter: &mut Splitter, report: &mut Shard
             let next = (offsets.0, offsets.1 + 1);
             if let Some((timestamp, histogram)) = batch.histograms.get(offsets.1)
                 && (too_large
-                    || !splitter.try_add_item(
+                    || !splitter.try_add_to_sub_batch(
                         PieceContent::Samples(offsets, next),
                         definition_bytes + max_histogram_size(histogram) + growth,
                     ))
@@ -400,7 +405,7 @@ fn max_definition_size(series: &ShardSeries) -> usize {
 }
 
 /// Returns the offsets at which the samples and histograms of a series end.
-fn series_end_offsets(batch: &ShardBatch, series: usize) -> BatchOffsets {
+fn series_sample_end_offsets(batch: &ShardBatch, series: usize) -> BatchOffsets {
     let end = batch.ends.get(series).or(batch.ends.last());
     end.map_or((0, 0), |end| (end.0 as usize, end.1 as usize))
 }

@@ -29,7 +29,7 @@ pub(crate) fn put_signed_varint(out: &mut Vec<u8>, value: i64) {
     put_varint(out, zigzag(value));
 }
 
-pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn put_length_prefixed_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }

@@ -45,7 +45,8 @@ pub(crate) use write::DayWriter;
 pub(crate) const SUFFIX: &str = ".day";
 const VERSION: u8 = 1;
 
-/// Locates a series within a shard: its source id, its slot in that source, and its series ref.
+/// Locates a series within a shard: the id of its source (usually a scrape target), its slot
+/// (position) among that source's series, and its series ref.
 pub(crate) type SeriesLocation = (u32, u32, u64);
 
 /// The tenant, labels and location that a day file stores for a series.

@@ -36,12 +36,12 @@ pub(crate) fn add_delta_histogram(total: &Histogram, delta: &Histogram) -> Optio
     let mut sides = [Buckets::new(), Buckets::new()];
     for part in [total, delta] {
         let schema_reduction = part.schema - out.schema;
-        add_buckets(
+        add_bucket_counts_reducing_schema(
             &mut sides[0],
             indexed_buckets(&part.positive_spans, &part.positive_buckets),
             schema_reduction,
         );
-        add_buckets(
+        add_bucket_counts_reducing_schema(
             &mut sides[1],
             indexed_buckets(&part.negative_spans, &part.negative_buckets),
             schema_reduction,
@@ -52,7 +52,7 @@ pub(crate) fn add_delta_histogram(total: &Histogram, delta: &Histogram) -> Optio
         out.schema -= 1;
         for side in &mut sides {
             let finer = std::mem::take(side);
-            add_buckets(side, finer, 1);
+            add_bucket_counts_reducing_schema(side, finer, 1);
         }
     }
     if total.zero_threshold != delta.zero_threshold {
@@ -87,9 +87,13 @@ fn indexed_buckets<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<It
     indexes.zip(counts.iter().copied())
 }
 
-/// Adds the counts of `buckets` to `side`, after lowering their schema by `schema_reduction` to
-/// match it.
-fn add_buckets(side: &mut Buckets, buckets: impl IntoIterator<Item = (i64, f64)>, schema_reduction: i8) {
+/// Adds the counts of `buckets` to `side` (the positive or the negative buckets of the sum), after
+/// lowering their schema by `schema_reduction` to match it.
+fn add_bucket_counts_reducing_schema(
+    side: &mut Buckets,
+    buckets: impl IntoIterator<Item = (i64, f64)>,
+    schema_reduction: i8,
+) {
     for (index, count) in buckets.into_iter().filter(|(_, count)| *count != 0.0) {
         *side.entry(((index - 1) >> schema_reduction) + 1).or_default() += count;
     }

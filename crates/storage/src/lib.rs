@@ -9,7 +9,7 @@
 //!
 //! # Writing
 //!
-//! `Shard::plan_entry` runs on the leader and turns the waiting batches into one log entry, which records
+//! `Shard::plan_raft_write_entry` runs on the leader and turns the waiting batches into one log entry, which records
 //! every decision that could differ between replicas. It allocates refs and slots, detects
 //! duplicates and adds staleness markers for complete scrapes. In `shard/write/`:
 //!

@@ -8,8 +8,10 @@ use model::LogIndex;
 use parking_lot::Mutex;
 
 use crate::StorageError;
-use crate::codec::{Reader, decode_checksummed_record, encode_checksummed_record, put_bytes, put_varint};
-use crate::kv::{Batch, Family, Kv, scan_prefix};
+use crate::codec::{
+    Reader, decode_checksummed_record, encode_checksummed_record, put_length_prefixed_bytes, put_varint,
+};
+use crate::kv::{Batch, Family, Kv, for_each_key_with_prefix};
 use crate::transfer::{IncomingState, Packer, PieceSink, Subject};
 
 /// The database key under which the applied log index and Raft state are stored. The table's own
@@ -88,12 +90,12 @@ impl MetaTable {
     /// Returns the number of changes to records whose keys begin with `prefix`, which is a whole
     /// key or ends with the key's first slash. An unchanged count means that no such record has
     /// changed.
-    pub fn change_count(&self, prefix: &[u8]) -> u64 {
+    pub fn change_count_for_key_prefix(&self, prefix: &[u8]) -> u64 {
         let changes = self.change_counts.lock();
         changes.get(prefix).copied().unwrap_or(0) + changes.get(WHOLE_TABLE_KEY).copied().unwrap_or(0)
     }
 
-    fn record_changes<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+    fn increment_key_change_counts<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let mut changes = self.change_counts.lock();
         for key in keys {
             let prefix = key.iter().position(|byte| *byte == b'/').map_or(key, |slash| &key[..=slash]);
@@ -127,7 +129,7 @@ impl MetaTable {
     /// Returns all pairs whose key begins with `prefix`, in ascending order.
     pub fn scan_by_prefix(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, StorageError> {
         let mut pairs = Vec::new();
-        scan_prefix(&*self.kv, Family::Meta, &table_key(prefix), |key, record| {
+        for_each_key_with_prefix(&*self.kv, Family::Meta, &table_key(prefix), |key, record| {
             pairs.push((key[1..].to_vec(), self.decode_value(&key[1..], record)?));
             Ok(())
         })?;
@@ -159,13 +161,13 @@ impl MetaTable {
 
         let mut body = Vec::new();
         put_varint(&mut body, index.0);
-        put_bytes(&mut body, mark);
+        put_length_prefixed_bytes(&mut body, mark);
         batch.put(Family::Meta, MARK_KEY.to_vec(), encode_checksummed_record(VERSION, &body));
 
         self.kv.write(batch)?;
         marks.has_applied = true;
         marks.applied = (index.0, mark.to_vec());
-        self.record_changes(writes.iter().map(|write| match write {
+        self.increment_key_change_counts(writes.iter().map(|write| match write {
             MetaWrite::Put { key, .. } | MetaWrite::Delete { key } => key.as_slice(),
         }));
         Ok(())
@@ -177,14 +179,14 @@ impl MetaTable {
         known: &HashSet<u128>,
         sink: &mut PieceSink<'_>,
     ) -> Result<(), StorageError> {
-        // The lock blocks applies during the export, which is acceptable because the table is
-        // small.
+        // The lock keeps Raft entries from being applied during the export, which is acceptable
+        // because the meta table is small.
         let marks = self.marks.lock();
         let mark = (LogIndex(marks.applied.0), marks.applied.1.clone());
         let mut packer = Packer::begin_snapshot(Subject::Meta, &mark, known, sink);
-        packer.begin_section(Family::Meta);
-        scan_prefix(&*self.kv, Family::Meta, &[], |key, record| {
-            packer.add_record(key, record);
+        packer.begin_column_family_section(Family::Meta);
+        for_each_key_with_prefix(&*self.kv, Family::Meta, &[], |key, record| {
+            packer.add_key_value_to_snapshot(key, record);
             Ok(())
         })?;
         packer.finish_snapshot();
@@ -197,7 +199,7 @@ impl MetaTable {
         let mut marks = self.marks.lock();
         let mut batch = Batch::default();
         batch.delete_range(Family::Meta, Vec::new(), vec![0xff; 16]);
-        incoming.for_each_record(|family, key, record| {
+        incoming.for_each_snapshot_record(|family, key, record| {
             if family != Family::Meta {
                 return Err(StorageError::corrupt(
                     "meta state from another node",
@@ -210,44 +212,44 @@ impl MetaTable {
 
         self.kv.write(batch)?;
         self.kv.flush()?;
-        if let Some((index, mark)) = incoming.snapshot_mark() {
+        if let Some((index, mark)) = incoming.snapshot_index_and_raft_state() {
             marks.has_applied = true;
             marks.applied = (index.0, mark.clone());
             marks.durable = marks.applied.clone();
         }
-        self.record_changes(std::iter::once(WHOLE_TABLE_KEY));
+        self.increment_key_change_counts(std::iter::once(WHOLE_TABLE_KEY));
         Ok(())
     }
 
     /// Returns the index of the last applied log entry, and the encoded Raft state stored with it.
-    pub fn applied_mark(&self) -> (LogIndex, Vec<u8>) {
+    pub fn applied_index_and_raft_state(&self) -> (LogIndex, Vec<u8>) {
         let marks = self.marks.lock();
         (LogIndex(marks.applied.0), marks.applied.1.clone())
     }
 
     /// Returns the last applied log index that survives a crash, and the encoded Raft state stored
     /// with it.
-    pub fn durable_mark(&self) -> (LogIndex, Vec<u8>) {
+    pub fn durable_index_and_raft_state(&self) -> (LogIndex, Vec<u8>) {
         let marks = self.marks.lock();
         (LogIndex(marks.durable.0), marks.durable.1.clone())
     }
 
     /// Makes all applied changes durable and returns the durable index.
     pub fn flush(&self) -> Result<LogIndex, StorageError> {
-        let applied = self.mark_to_flush();
+        let applied = self.raft_state_to_flush();
         self.kv.flush()?;
-        self.record_flushed_mark(applied);
-        Ok(self.durable_mark().0)
+        self.record_flushed_raft_state(applied);
+        Ok(self.durable_index_and_raft_state().0)
     }
 
     /// Returns the log index and Raft state that the next flush of the database makes durable.
-    pub(crate) fn mark_to_flush(&self) -> (u64, Vec<u8>) {
+    pub(crate) fn raft_state_to_flush(&self) -> (u64, Vec<u8>) {
         self.marks.lock().applied.clone()
     }
 
-    /// Records that `mark`, taken from [`Self::mark_to_flush`] before a successful flush, is now
+    /// Records that `mark`, taken from [`Self::raft_state_to_flush`] before a successful flush, is now
     /// durable.
-    pub(crate) fn record_flushed_mark(&self, mark: (u64, Vec<u8>)) {
+    pub(crate) fn record_flushed_raft_state(&self, mark: (u64, Vec<u8>)) {
         let mut marks = self.marks.lock();
         if mark.0 >= marks.durable.0 {
             marks.durable = mark;
@@ -276,8 +278,11 @@ mod tests {
         table.apply_writes(LogIndex(3), &[put("a/1", "x"), put("a/2", "y"), put("b", "z")], b"m3").unwrap();
         assert_eq!(table.get(b"a/1").unwrap(), Some(b"x".to_vec()));
         assert_eq!(table.scan_by_prefix(b"a/").unwrap().len(), 2);
-        assert_eq!([b"a/".as_slice(), b"b", b"c"].map(|part| table.change_count(part)), [2, 1, 0]);
-        assert_eq!(table.durable_mark().0, LogIndex(0));
+        assert_eq!(
+            [b"a/".as_slice(), b"b", b"c"].map(|part| table.change_count_for_key_prefix(part)),
+            [2, 1, 0]
+        );
+        assert_eq!(table.durable_index_and_raft_state().0, LogIndex(0));
 
         assert_eq!(table.flush().unwrap(), LogIndex(3));
         table.apply_writes(LogIndex(4), &[MetaWrite::Delete { key: b"b".to_vec() }], b"m4").unwrap();
@@ -286,7 +291,7 @@ mod tests {
 
         kv.cut_power();
         let table = MetaTable::open(kv.clone()).unwrap();
-        assert_eq!(table.applied_mark(), (LogIndex(3), b"m3".to_vec()));
+        assert_eq!(table.applied_index_and_raft_state(), (LogIndex(3), b"m3".to_vec()));
         assert_eq!(table.get(b"b").unwrap(), Some(b"z".to_vec()));
 
         kv.corrupt_value(Family::Meta, &table_key(b"b"), |v| *v.last_mut().unwrap() ^= 1);

@@ -82,12 +82,12 @@ impl OutOfOrderPolicy {
         }
     }
 
-    pub(crate) fn set_window_length(&self, window_ms: Option<i64>) {
+    pub(crate) fn set_out_of_order_window_length(&self, window_ms: Option<i64>) {
         *self.window_ms.lock() = window_ms;
     }
 
     /// Returns the out-of-order window that applies to a write by `tenant`.
-    pub(crate) fn window_for_tenant(&self, tenant: &TenantId, now_ms: i64) -> OutOfOrderWindow {
+    pub(crate) fn out_of_order_window_for_tenant(&self, tenant: &TenantId, now_ms: i64) -> OutOfOrderWindow {
         let Some(length) = *self.window_ms.lock() else { return OutOfOrderWindow::UNLIMITED };
         let newest = self
             .newest_by_tenant
@@ -100,7 +100,7 @@ impl OutOfOrderPolicy {
 
     /// Moves the end of the tenant's out-of-order window to `timestamp`, if that is newer or the
     /// current end is far in the future.
-    pub(crate) fn advance_window(&self, tenant: &TenantId, timestamp: i64, now_ms: i64) {
+    pub(crate) fn advance_out_of_order_window(&self, tenant: &TenantId, timestamp: i64, now_ms: i64) {
         let mut newest_by_tenant = self.newest_by_tenant.lock();
         let newest = newest_by_tenant.entry(tenant.clone()).or_insert(timestamp);
         if timestamp > *newest || is_far_future(*newest, now_ms) {
@@ -110,7 +110,7 @@ impl OutOfOrderPolicy {
 
     /// Counts the anomalous `samples` of one write, records a warning and logs it, subject to a
     /// rate limit.
-    pub(crate) fn record_anomaly(
+    pub(crate) fn record_out_of_order_anomaly(
         &self,
         tenant: &TenantId,
         anomaly: Anomaly,
@@ -172,7 +172,7 @@ impl OutOfOrderPolicy {
         }
     }
 
-    pub(crate) fn list_warnings(&self) -> Vec<OrderWarning> {
+    pub(crate) fn list_out_of_order_warnings(&self) -> Vec<OrderWarning> {
         self.warnings.lock().values().map(|warning| warning.report.clone()).collect()
     }
 }

@@ -4,7 +4,7 @@
 use model::{Labels, MatchOp, Matcher, TenantId};
 use roaring::RoaringBitmap;
 
-use crate::codec::{DecodeError, Reader, put_bytes, put_signed_varint, put_varint};
+use crate::codec::{DecodeError, Reader, put_length_prefixed_bytes, put_signed_varint, put_varint};
 use crate::head::day_of;
 use crate::index::{IndexError, SeriesIndex};
 
@@ -40,12 +40,15 @@ impl SelectorTable {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for (selector, ms) in &self.0 {
-            put_bytes(&mut out, selector.tenant.as_ref().map_or("", TenantId::as_str).as_bytes());
+            put_length_prefixed_bytes(
+                &mut out,
+                selector.tenant.as_ref().map_or("", TenantId::as_str).as_bytes(),
+            );
             put_varint(&mut out, selector.matchers.len() as u64);
             for matcher in &selector.matchers {
-                out.push(OPERATORS.iter().position(|op| *op == matcher.op()).unwrap_or_default() as u8);
-                put_bytes(&mut out, matcher.name().as_bytes());
-                put_bytes(&mut out, matcher.value().as_bytes());
+                out.push(OPERATORS.iter().position(|op| *op == matcher.match_op()).unwrap_or_default() as u8);
+                put_length_prefixed_bytes(&mut out, matcher.name().as_bytes());
+                put_length_prefixed_bytes(&mut out, matcher.value().as_bytes());
             }
             put_signed_varint(&mut out, *ms);
         }
@@ -72,7 +75,8 @@ impl SelectorTable {
         Ok(Self(rows))
     }
 
-    /// Returns a hash of all selectors and their values, for comparing tables.
+    /// Returns a hash of all series selectors and their assigned times, for comparing two selector
+    /// tables.
     pub fn fingerprint(&self) -> u64 {
         xxhash_rust::xxh3::xxh3_64(&self.encode())
     }
@@ -85,13 +89,14 @@ impl SelectorTable {
 pub struct SeriesFloors(pub Vec<SelectorTable>);
 
 impl SeriesFloors {
-    pub(crate) fn all_rules(&self) -> impl Iterator<Item = &(SeriesSelector, i64)> {
+    pub(crate) fn selectors_with_retention_floors(&self) -> impl Iterator<Item = &(SeriesSelector, i64)> {
         self.0.iter().flat_map(|table| &table.0)
     }
 
     /// Returns an upper bound on the retention floors of the tenant's series.
     pub(crate) fn highest_retention_floor(&self, tenant: &TenantId) -> i64 {
-        let tenant_rules = self.all_rules().filter(|(selector, _)| selector.applies_to_tenant(tenant));
+        let tenant_rules =
+            self.selectors_with_retention_floors().filter(|(selector, _)| selector.applies_to_tenant(tenant));
         tenant_rules.map(|(_, floor)| *floor).max().unwrap_or(i64::MIN)
     }
 
@@ -136,23 +141,28 @@ impl SeriesFloors {
     pub(crate) fn may_retain_longer_than(&self, other: &Self) -> bool {
         let has_same_shape =
             self.0.iter().map(|table| table.0.len()).eq(other.0.iter().map(|table| table.0.len()));
-        let only_rises =
-            self.all_rules().zip(other.all_rules()).all(|(new, old)| new.0 == old.0 && new.1 >= old.1);
+        let only_rises = self
+            .selectors_with_retention_floors()
+            .zip(other.selectors_with_retention_floors())
+            .all(|(new, old)| new.0 == old.0 && new.1 >= old.1);
         !(other.0.is_empty() || has_same_shape && only_rises)
     }
 
     /// Returns whether the set of series that are expired on `day` may differ from that under
     /// `other`.
-    pub(crate) fn expiry_differs_on_day(&self, other: &Self, day: i64) -> bool {
+    pub(crate) fn expired_series_may_differ_on_day(&self, other: &Self, day: i64) -> bool {
         let [this, other] = [self, other].map(|floors| {
-            floors.all_rules().map(|(selector, floor)| (selector, day < day_of(*floor))).collect::<Vec<_>>()
+            floors
+                .selectors_with_retention_floors()
+                .map(|(selector, floor)| (selector, day < day_of(*floor)))
+                .collect::<Vec<_>>()
         });
         this != other && this.iter().chain(&other).any(|(_, has_expired)| *has_expired)
     }
 
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         put_varint(out, self.0.len() as u64);
-        self.0.iter().for_each(|table| put_bytes(out, &table.encode()));
+        self.0.iter().for_each(|table| put_length_prefixed_bytes(out, &table.encode()));
     }
 
     pub(crate) fn decode_from(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {

@@ -16,7 +16,7 @@ use crate::day_file::{self, FileRecord};
 use crate::index::SealedIndex;
 use crate::kv::{Batch, Family, Kv, RocksConfig, RocksKv};
 use crate::page::{PageReader, PageScratch};
-use crate::shard::{PageKey, StateRecordKind, day_file_key, describe_state_record, parse_day_file_key};
+use crate::shard::{PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key};
 
 /// The batch size in bytes when copying readable records.
 const COPY_BATCH_BYTES: usize = 4 << 20;
@@ -55,12 +55,12 @@ pub struct SalvageReport {
 pub fn salvage_database(dir: &Path, repair: bool) -> Result<SalvageReport, StorageError> {
     let config = RocksConfig::default();
     let old = RocksKv::open_for_salvage(dir, &config)?;
-    let report = salvage_kv(&old, false)?;
+    let report = salvage_key_value_store(&old, false)?;
     if !repair || report.corrupt.is_empty() && report.unreadable.is_empty() {
         return Ok(report);
     }
     if report.unreadable.is_empty() {
-        return salvage_kv(&old, true);
+        return salvage_key_value_store(&old, true);
     }
 
     let io_error = |action: &str, path: &Path| {
@@ -87,7 +87,11 @@ pub fn salvage_database(dir: &Path, repair: bool) -> Result<SalvageReport, Stora
     let intact_files_dir = sibling_path(".rest");
     copy_records_from_newer_files(&old, &gaps, &intact_files_dir, &config, &new)?;
     std::fs::remove_dir_all(&intact_files_dir).map_err(io_error("remove", &intact_files_dir))?;
-    let salvaged = salvage_records(&new, true, gaps.iter().any(|(family, _)| *family == Family::Index))?;
+    let salvaged = find_and_quarantine_corrupt_records(
+        &new,
+        true,
+        gaps.iter().any(|(family, _)| *family == Family::Index),
+    )?;
 
     drop((old, new));
     let mut number = 0;
@@ -126,23 +130,23 @@ fn scan_readable_records(
 ) -> Result<Vec<UnreadableRange>, StorageError> {
     let mut gaps = Vec::new();
     let mut last: Option<Vec<u8>> = None;
-    let mut cursor = kv.cursor(family);
+    let mut cursor = kv.open_cursor(family);
     cursor.seek(&[]);
 
     loop {
-        while let Some((key, value)) = cursor.current_entry() {
+        while let Some((key, value)) = cursor.current_key_and_value() {
             visit(key, value)?;
             last = Some(key.to_vec());
-            cursor.advance();
+            cursor.move_to_next_key();
         }
-        let Err(error) = cursor.check_status() else { return Ok(gaps) };
+        let Err(error) = cursor.check_iteration_error() else { return Ok(gaps) };
 
         let next = next_readable_key(kv, family, last.as_deref().unwrap_or(&[]));
-        cursor = kv.cursor(family);
+        cursor = kv.open_cursor(family);
         let mut before = None;
         if let Some(next) = &next {
             cursor.seek(next);
-            before = cursor.current_entry().map(|(key, _)| key.to_vec());
+            before = cursor.current_key_and_value().map(|(key, _)| key.to_vec());
         }
         gaps.push(UnreadableRange { after: last.clone(), before: before.clone(), reason: error.to_string() });
         if before.is_none() {
@@ -155,9 +159,9 @@ fn scan_readable_records(
 /// `None` if there is no such key.
 fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>> {
     let is_readable = |key: &[u8]| {
-        let mut cursor = kv.cursor(family);
+        let mut cursor = kv.open_cursor(family);
         cursor.seek(key);
-        cursor.check_status().is_ok()
+        cursor.check_iteration_error().is_ok()
     };
 
     // Try the smallest steps first: increment one byte of the key at a time, starting with the
@@ -235,9 +239,9 @@ fn copy_records_from_newer_files(
         from.clone_without_files(dir, config, |name| gaps.iter().any(|(_, gap)| gap.reason.contains(name)))?;
 
     for (family, gap) in gaps {
-        let mut cursor = intact.cursor(*family);
+        let mut cursor = intact.open_cursor(*family);
         cursor.seek(gap.after.as_deref().unwrap_or(&[]));
-        while let Some((key, _)) = cursor.current_entry() {
+        while let Some((key, _)) = cursor.current_key_and_value() {
             if gap.before.as_deref().is_some_and(|before| key >= before) {
                 break;
             }
@@ -248,7 +252,7 @@ fn copy_records_from_newer_files(
                 batch.put(*family, key.to_vec(), value);
                 to.write(batch)?;
             }
-            cursor.advance();
+            cursor.move_to_next_key();
         }
     }
     to.flush()
@@ -263,7 +267,7 @@ struct Findings {
 }
 
 impl Findings {
-    fn count_record(&mut self, value: &[u8]) {
+    fn count_checked_record(&mut self, value: &[u8]) {
         self.report.records += 1;
         self.report.bytes += value.len() as u64;
     }
@@ -289,7 +293,7 @@ impl Findings {
     fn add_unreadable_ranges(&mut self, family: Family, gaps: &[UnreadableRange]) {
         for UnreadableRange { after, before, reason } in gaps {
             let name = |key: &Option<Vec<u8>>, fallback: &str| {
-                key.as_deref().map_or(fallback.into(), |key| describe_record(family, key))
+                key.as_deref().map_or(fallback.into(), |key| describe_database_record(family, key))
             };
             let after = name(after, "the beginning");
             let before = name(before, "the end");
@@ -300,10 +304,12 @@ impl Findings {
 }
 
 /// Returns a human-readable description of the record with this key.
-pub(crate) fn describe_record(family: Family, key: &[u8]) -> String {
+pub(crate) fn describe_database_record(family: Family, key: &[u8]) -> String {
     match family {
-        Family::Pages => PageKey::decode(key).map_or_else(|| format!("page {key:02x?}"), |k| k.describe()),
-        Family::State => describe_state_record(key).0,
+        Family::Pages => {
+            PageKey::decode(key).map_or_else(|| format!("page {key:02x?}"), |k| k.format_page_description())
+        }
+        Family::State => classify_shard_state_key(key).0,
         Family::Index => format!("label index {key:02x?}"),
         Family::Meta => format!("meta record {:?}", String::from_utf8_lossy(key)),
         Family::Quarantine => format!("quarantined record {key:02x?}"),
@@ -312,20 +318,24 @@ pub(crate) fn describe_record(family: Family, key: &[u8]) -> String {
 
 /// Like [`salvage_database`], but for any key-value store. Unreadable ranges are reported and left
 /// in place.
-pub fn salvage_kv(kv: &dyn Kv, repair: bool) -> Result<SalvageReport, StorageError> {
-    salvage_records(kv, repair, false)
+pub fn salvage_key_value_store(kv: &dyn Kv, repair: bool) -> Result<SalvageReport, StorageError> {
+    find_and_quarantine_corrupt_records(kv, repair, false)
 }
 
 /// Checks all database records and day files for corruption. `has_lost_records` means that the
 /// records that list day files may be missing.
-fn salvage_records(kv: &dyn Kv, repair: bool, has_lost_records: bool) -> Result<SalvageReport, StorageError> {
+fn find_and_quarantine_corrupt_records(
+    kv: &dyn Kv,
+    repair: bool,
+    has_lost_records: bool,
+) -> Result<SalvageReport, StorageError> {
     let mut findings = Findings::default();
     let gaps = scan_readable_records(kv, Family::Pages, |key, value| {
-        findings.count_record(value);
-        if let Err(reason) = check_page(value) {
+        findings.count_checked_record(value);
+        if let Err(reason) = verify_page_decodes(value) {
             findings.add_corrupt_record(
                 (Family::Pages, key, value),
-                describe_record(Family::Pages, key),
+                describe_database_record(Family::Pages, key),
                 reason,
                 true,
             );
@@ -334,13 +344,13 @@ fn salvage_records(kv: &dyn Kv, repair: bool, has_lost_records: bool) -> Result<
     })?;
     findings.add_unreadable_ranges(Family::Pages, &gaps);
 
-    check_state_records(kv, &mut findings)?;
-    check_index_records(kv, &mut findings)?;
+    find_corrupt_shard_state_records(kv, &mut findings)?;
+    find_corrupt_label_index_records(kv, &mut findings)?;
 
     let gaps = scan_readable_records(kv, Family::Meta, |key, value| {
-        findings.count_record(value);
+        findings.count_checked_record(value);
         if let Err(error) = decode_checksummed_record(1, value) {
-            let name = describe_record(Family::Meta, key);
+            let name = describe_database_record(Family::Meta, key);
             findings.add_corrupt_record((Family::Meta, key, value), name, error.to_string(), key != [0]);
         }
         Ok(())
@@ -348,10 +358,12 @@ fn salvage_records(kv: &dyn Kv, repair: bool, has_lost_records: bool) -> Result<
     findings.add_unreadable_ranges(Family::Meta, &gaps);
 
     let Findings { mut report, mut batch, mut files } = findings;
-    if has_lost_records || batch.changes.iter().any(|change| change.family() == Family::Index) {
+    if has_lost_records || batch.changes.iter().any(|change| change.column_family() == Family::Index) {
         // Adds a new database record for each day file whose record was lost. Otherwise the file
         // would be deleted as unused.
-        for file @ (shard, day, record) in day_file::salvage::find_unrecorded_files(kv, &files)? {
+        for file @ (shard, day, record) in
+            day_file::salvage::find_day_files_missing_from_database(kv, &files)?
+        {
             batch.put(Family::Index, day_file_key(day, shard), record.encode());
             files.push(file);
         }
@@ -371,15 +383,16 @@ fn salvage_records(kv: &dyn Kv, repair: bool, has_lost_records: bool) -> Result<
     Ok(report)
 }
 
-fn check_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
+fn find_corrupt_shard_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
     let mut marks: BTreeSet<u32> = BTreeSet::new();
     let mut without_mark: BTreeSet<u32> = BTreeSet::new();
     let mut sources: BTreeSet<(u32, u32)> = BTreeSet::new();
 
-    // In key order, a shard's mark (its Raft state) comes first, then its sources, then its series.
+    // In key order, a shard's Raft state (its mark) comes first, then one record per target (its
+    // sources), then its series.
     let gaps = scan_readable_records(kv, Family::State, |key, value| {
-        findings.count_record(value);
-        let (name, kind) = describe_state_record(key);
+        findings.count_checked_record(value);
+        let (name, kind) = classify_shard_state_key(key);
         let shard = key.first_chunk().map_or(0, |shard| u32::from_be_bytes(*shard));
         if kind == StateRecordKind::Mark {
             marks.insert(shard);
@@ -416,15 +429,15 @@ fn check_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), Stora
     Ok(())
 }
 
-fn check_index_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
+fn find_corrupt_label_index_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
     let mut lost_days: BTreeSet<Vec<u8>> = BTreeSet::new();
     let gaps = scan_readable_records(kv, Family::Index, |key, value| {
-        findings.count_record(value);
-        if let Err(reason) = check_index_record(key, value) {
+        findings.count_checked_record(value);
+        if let Err(reason) = verify_label_index_record(key, value) {
             lost_days.insert(key.get(..DAY_PREFIX_LEN).unwrap_or(key).to_vec());
             findings.add_corrupt_record(
                 (Family::Index, key, value),
-                describe_record(Family::Index, key),
+                describe_database_record(Family::Index, key),
                 reason,
                 true,
             );
@@ -436,8 +449,8 @@ fn check_index_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), Stora
     })?;
     findings.add_unreadable_ranges(Family::Index, &gaps);
 
-    // Unseal each day whose index is corrupt or may be incomplete, so that the index is rebuilt
-    // from its pages.
+    // Mark each day whose label index is corrupt or may be incomplete as not sealed, so that the
+    // index is rebuilt from the day's sample pages.
     let day_of =
         |key: &Option<Vec<u8>>| key.as_deref().map(|key| key.get(..DAY_PREFIX_LEN).unwrap_or(key).to_vec());
     let is_lost = |day: &[u8]| {
@@ -467,9 +480,9 @@ fn check_index_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), Stora
 }
 
 /// Checks a database record of a day's label index for corruption.
-pub(crate) fn check_index_record(key: &[u8], value: &[u8]) -> Result<(), String> {
-    // The key layout is: day prefix of 9 bytes, tenant as `u32`, part as `u32`. Part 0 of a tenant
-    // is the sealed index itself.
+pub(crate) fn verify_label_index_record(key: &[u8], value: &[u8]) -> Result<(), String> {
+    // The key layout is: day prefix of 9 bytes, tenant as `u32`, record number as `u32`. Record 0
+    // of a tenant is the sealed label index itself.
     let is_index = key.len() == DAY_PREFIX_LEN + 8
         && key[DAY_PREFIX_LEN + 4..] == [0; 4]
         && key[DAY_PREFIX_LEN..DAY_PREFIX_LEN + 4] != [0xff; 4];
@@ -481,7 +494,7 @@ pub(crate) fn check_index_record(key: &[u8], value: &[u8]) -> Result<(), String>
 }
 
 /// Checks a page by decoding all its series.
-pub(crate) fn check_page(value: &[u8]) -> Result<(), String> {
+pub(crate) fn verify_page_decodes(value: &[u8]) -> Result<(), String> {
     let page = PageReader::open(value).map_err(|e| e.to_string())?;
     let mut scratch = PageScratch::new();
     let mut data = SeriesData::default();

@@ -10,7 +10,7 @@ use model::METRIC_NAME;
 use model::seam::StorageStatus;
 
 use crate::StorageError;
-use crate::codec::{DecodeError, Reader, put_bytes, put_signed_varint, put_varint};
+use crate::codec::{DecodeError, Reader, put_length_prefixed_bytes, put_signed_varint, put_varint};
 
 const VERSION: u8 = 1;
 
@@ -40,8 +40,8 @@ pub(crate) fn encode_shard_status<'a>(
     put_signed_varint(&mut out, totals.min_time);
     put_signed_varint(&mut out, totals.max_time);
     for (name, value, series) in pairs {
-        put_bytes(&mut out, name.as_bytes());
-        put_bytes(&mut out, value.as_bytes());
+        put_length_prefixed_bytes(&mut out, name.as_bytes());
+        put_length_prefixed_bytes(&mut out, value.as_bytes());
         put_varint(&mut out, series);
     }
     out
@@ -58,11 +58,11 @@ pub struct StatusSum {
 impl StatusSum {
     /// Adds the encoded TSDB status of a shard to the sum. After an error the sum is invalid.
     pub fn add_shard_status(&mut self, status: &[u8]) -> Result<(), StorageError> {
-        self.decode_and_add(&mut Reader::new(status))
+        self.decode_and_add_shard_status(&mut Reader::new(status))
             .map_err(|error| StorageError::corrupt("the status of a shard", error.to_string()))
     }
 
-    fn decode_and_add(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+    fn decode_and_add_shard_status(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
         match reader.read_u8()? {
             VERSION => {}
             other => return Err(DecodeError::Version(other)),
@@ -84,7 +84,7 @@ impl StatusSum {
     }
 
     /// Returns the merged status, with each list truncated to `limit` entries.
-    pub fn into_status(self, limit: usize) -> StorageStatus {
+    pub fn into_tsdb_status(self, limit: usize) -> StorageStatus {
         let Totals { series, chunks, min_time, max_time } = self.totals;
         let owned = |list: Vec<(&String, u64)>| list.into_iter().map(|(name, n)| (name.clone(), n)).collect();
         let by_label = |count: fn(&HashMap<String, u64>) -> usize| {

@@ -82,7 +82,7 @@ impl Collector for StoreSizes {
         let shared = &store.shared;
         let memory = store.kv.memory_usage();
         let days_in_pages =
-            store.open_shards().iter().map(|shard| shard.count_days_with_pages() as u64).sum();
+            store.list_open_shards().iter().map(|shard| shard.count_days_with_pages() as u64).sum();
         for (name, help, value) in [
             (
                 "isobar_storage_write_buffer_bytes",
@@ -171,7 +171,7 @@ impl Store {
         Ok(store)
     }
 
-    fn open_shards(&self) -> Vec<Arc<Shard>> {
+    fn list_open_shards(&self) -> Vec<Arc<Shard>> {
         self.shards.lock().values().map(|(_, shard)| Arc::clone(shard)).collect()
     }
 
@@ -201,8 +201,8 @@ impl Store {
 
     /// Frees the disk space of the pages that day files have replaced, if they amount to about
     /// `min_bytes`. Blocks.
-    pub fn reclaim_space(&self, min_bytes: u64) -> Result<(), StorageError> {
-        self.shared.compaction.reclaim_space(&*self.kv, min_bytes)
+    pub fn reclaim_disk_space(&self, min_bytes: u64) -> Result<(), StorageError> {
+        self.shared.compaction.reclaim_space_of_deleted_pages(&*self.kv, min_bytes)
     }
 
     /// Links the day files of the local replica of `shard`, if there is one, into an incoming
@@ -236,7 +236,7 @@ impl Store {
     }
 
     /// Returns the shard and replica id of each open replica.
-    pub fn open_replicas(&self) -> Vec<(ShardId, ReplicaId)> {
+    pub fn list_open_replicas(&self) -> Vec<(ShardId, ReplicaId)> {
         self.shards.lock().iter().map(|(shard, (replica, _))| (*shard, *replica)).collect()
     }
 
@@ -312,22 +312,22 @@ impl Store {
 
     /// Changes the maximum number of exemplars kept ([`StoreConfig::max_exemplars`]) at runtime.
     pub fn set_max_exemplars(&self, max: usize) {
-        self.shared.exemplars.set_limit(max);
+        self.shared.exemplars.set_exemplar_limit(max);
     }
 
     /// Changes the out-of-order time window ([`StoreConfig::out_of_order_window_ms`]) at runtime.
     pub fn set_out_of_order_window(&self, window_ms: Option<i64>) {
-        self.shared.out_of_order.set_window_length(window_ms);
+        self.shared.out_of_order.set_out_of_order_window_length(window_ms);
     }
 
     /// Returns the out-of-order warnings that the local shards recorded as leaders.
     pub fn out_of_order_warnings(&self) -> Vec<OrderWarning> {
-        self.shared.out_of_order.list_warnings()
+        self.shared.out_of_order.list_out_of_order_warnings()
     }
 
     /// Returns the status of the HA pairs that wrote to the local shards while they were leaders.
     pub fn ha_pair_statuses(&self, now_ms: i64) -> Vec<HaPairStatus> {
-        self.open_shards().iter().flat_map(|shard| shard.ha_pair_statuses(now_ms)).collect()
+        self.list_open_shards().iter().flat_map(|shard| shard.ha_pair_statuses(now_ms)).collect()
     }
 
     /// Returns the key-value table that holds the state of the meta Raft group.
@@ -338,7 +338,7 @@ impl Store {
     /// Flushes several shards and the meta table with a single database flush, which is cheaper
     /// than flushing each separately.
     pub fn flush(&self, shards: &[Arc<Shard>]) -> Result<(), StorageError> {
-        let meta = self.meta.mark_to_flush();
+        let meta = self.meta.raft_state_to_flush();
         let mut pending = Vec::with_capacity(shards.len());
         let mut failed = None;
 
@@ -356,7 +356,7 @@ impl Store {
 
         let flushed = self.kv.flush();
         if flushed.is_ok() {
-            self.meta.record_flushed_mark(meta);
+            self.meta.record_flushed_raft_state(meta);
         }
 
         let message = flushed.as_ref().err().map(|e| (e.to_string(), e.is_disk_full()));
@@ -378,10 +378,10 @@ impl Store {
     /// `limit` entries.
     pub fn tsdb_status(&self, tenant: &TenantId, limit: usize) -> Result<StorageStatus, StorageError> {
         let mut sum = StatusSum::default();
-        for shard in self.open_shards() {
+        for shard in self.list_open_shards() {
             sum.add_shard_status(&shard.tsdb_status(tenant)?)?;
         }
-        Ok(sum.into_status(limit))
+        Ok(sum.into_tsdb_status(limit))
     }
 
     /// Creates a consistent checkpoint of the database in `dir`, which must not exist, with
@@ -410,6 +410,6 @@ impl Store {
     }
 
     fn day_file_bytes(&self) -> u64 {
-        self.open_shards().iter().map(|shard| shard.day_file_bytes()).sum()
+        self.list_open_shards().iter().map(|shard| shard.day_file_bytes()).sum()
     }
 }

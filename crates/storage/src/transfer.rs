@@ -21,17 +21,18 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::StorageError;
 use crate::codec::{
-    DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_bytes, put_varint,
+    DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_length_prefixed_bytes,
+    put_varint,
 };
 use crate::day_file::{DayFile, FileId};
 use crate::kv::{Batch, Family, Kv};
 
-pub(crate) use files::send_file;
-pub use piece::{Piece, partial_file_hash};
+pub(crate) use files::send_day_file;
+pub use piece::{Piece, partially_received_file_hash};
 
 /// The format version of snapshot pieces and of the file that records their order.
 const VERSION: u8 = 1;
-/// The target size in bytes of a snapshot piece.
+/// The target size in bytes of the pieces in which a snapshot is transferred.
 const PIECE_BYTES: usize = 1 << 20;
 /// The size in bytes of one database write while a snapshot is installed.
 const INSTALL_BATCH_BYTES: usize = 4 << 20;
@@ -59,7 +60,7 @@ pub enum Subject {
 impl Subject {
     /// Decodes a Raft group from its wire number: 0 is the meta group, and n + 1 is shard n.
     /// Returns `None` if the shard id is out of range.
-    pub fn from_group_number(number: u64) -> Option<Self> {
+    pub fn from_raft_group_number(number: u64) -> Option<Self> {
         number
             .checked_sub(1)
             .map_or(Some(Self::Meta), |shard| Some(Self::Shard(ShardId(shard.try_into().ok()?))))
@@ -67,7 +68,7 @@ impl Subject {
 
     /// Returns the number that identifies the Raft group on the wire: 0 for the meta group, and n +
     /// 1 for shard n.
-    pub fn group_number(self) -> u64 {
+    pub fn raft_group_number(self) -> u64 {
         match self {
             Self::Shard(shard) => u64::from(shard.0) + 1,
             Self::Meta => 0,
@@ -95,47 +96,48 @@ impl<'a> Packer<'a> {
         sink: &'a mut PieceSink<'a>,
     ) -> Self {
         let mut body = vec![BEGIN];
-        put_varint(&mut body, subject.group_number());
+        put_varint(&mut body, subject.raft_group_number());
         put_varint(&mut body, mark.0.0);
-        put_bytes(&mut body, &mark.1);
+        put_length_prefixed_bytes(&mut body, &mark.1);
         let wants_more = sink(encode_checksummed_record(VERSION, &body));
         Self { sink, known_hashes, family: Family::Pages, body: Vec::new(), piece_count: 0, wants_more }
     }
 
     /// Returns whether the receiver accepts more pieces.
-    pub(crate) fn receiver_wants_more(&self) -> bool {
+    pub(crate) fn receiver_accepts_more_snapshot_pieces(&self) -> bool {
         self.wants_more
     }
 
-    /// Starts a new section with records of `family`. No piece spans two sections.
-    pub(crate) fn begin_section(&mut self, family: Family) {
-        self.finish_piece();
+    /// Starts a new snapshot section with records of the column family `family`. No snapshot piece
+    /// spans two sections.
+    pub(crate) fn begin_column_family_section(&mut self, family: Family) {
+        self.flush_buffered_snapshot_records();
         self.family = family;
     }
 
-    pub(crate) fn add_record(&mut self, key: &[u8], value: &[u8]) {
-        put_bytes(&mut self.body, key);
-        put_bytes(&mut self.body, value);
+    pub(crate) fn add_key_value_to_snapshot(&mut self, key: &[u8], value: &[u8]) {
+        put_length_prefixed_bytes(&mut self.body, key);
+        put_length_prefixed_bytes(&mut self.body, value);
         while self.body.len() > PIECE_BYTES * 2 {
             let rest = self.body.split_off(PIECE_BYTES);
-            self.send_piece(true);
+            self.send_snapshot_piece(true);
             self.body = rest;
         }
         if self.body.len() >= PIECE_BYTES {
-            self.finish_piece();
+            self.flush_buffered_snapshot_records();
         }
     }
 
-    /// Sends the buffered records, if any, as a complete piece.
-    fn finish_piece(&mut self) {
+    /// Sends the buffered database records, if any, as a complete snapshot piece.
+    fn flush_buffered_snapshot_records(&mut self) {
         if !self.body.is_empty() {
-            self.send_piece(false);
+            self.send_snapshot_piece(false);
         }
     }
 
-    /// Sends the buffered bytes as a piece. `is_continued` means that the last record continues in
-    /// the next piece.
-    fn send_piece(&mut self, is_continued: bool) {
+    /// Sends the buffered bytes as a snapshot piece. `is_continued` means that the last database
+    /// record continues in the next piece.
+    fn send_snapshot_piece(&mut self, is_continued: bool) {
         if !self.wants_more {
             self.body.clear();
             return;
@@ -152,9 +154,10 @@ impl<'a> Packer<'a> {
         self.wants_more = (self.sink)(encode_checksummed_record(VERSION, &body));
     }
 
-    /// Sends a day file that was written after the transfer's first round of day files.
+    /// Sends a day file (a file with samples of one day) that was written after the snapshot
+    /// transfer first sent the day files.
     pub(crate) fn send_day_file(&mut self, file: &DayFile) -> Result<(), StorageError> {
-        self.wants_more = self.wants_more && send_file(file, self.known_hashes, self.sink)?;
+        self.wants_more = self.wants_more && send_day_file(file, self.known_hashes, self.sink)?;
         Ok(())
     }
 
@@ -171,7 +174,7 @@ impl<'a> Packer<'a> {
 
     /// Sends the remaining records and the end piece, which completes the snapshot transfer.
     pub(crate) fn finish_snapshot(mut self) {
-        self.finish_piece();
+        self.flush_buffered_snapshot_records();
         if self.wants_more {
             let mut body = vec![END];
             put_varint(&mut body, self.piece_count);
@@ -190,7 +193,7 @@ pub struct IncomingState {
     dir: PathBuf,
     subject: Subject,
     staged: HashSet<u128>,
-    /// The hashes of the complete day files, and the [`partial_file_hash`] of each partial one
+    /// The hashes of the complete day files, and the [`partially_received_file_hash`] of each partial one
     /// found when the directory was opened.
     files: HashSet<u128>,
     mark: Option<(LogIndex, Vec<u8>)>,
@@ -218,42 +221,43 @@ impl IncomingState {
             let hash = name.to_str().filter(|name| name.len() == 32);
             incoming.staged.extend(hash.and_then(|name| u128::from_str_radix(name, 16).ok()));
             incoming
-                .register_staged_file(&name.to_string_lossy())
+                .register_staged_day_file(&name.to_string_lossy())
                 .map_err(|e| incoming.io_error("list", &e))?;
         }
 
         match std::fs::read(dir.join(ORDER_FILE)) {
-            Ok(order_file) => incoming.load_piece_order(&order_file)?,
+            Ok(order_file) => incoming.load_snapshot_piece_order(&order_file)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(incoming.io_error("read", &error)),
         }
         Ok(incoming)
     }
 
-    /// Returns whether all pieces have been received.
+    /// Returns whether the whole snapshot has been received.
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
 
     /// Returns the log index and Raft state at which the snapshot was taken, once its first piece
     /// has arrived.
-    pub fn snapshot_mark(&self) -> Option<&(LogIndex, Vec<u8>)> {
+    pub fn snapshot_index_and_raft_state(&self) -> Option<&(LogIndex, Vec<u8>)> {
         self.mark.as_ref()
     }
 
-    /// Returns the hashes of the staged pieces and day files, which the sender can skip.
-    pub fn staged_hashes(&self) -> Vec<u128> {
+    /// Returns the hashes of the snapshot pieces and day files already received, which the sender
+    /// can skip.
+    pub fn hashes_of_received_snapshot_data(&self) -> Vec<u128> {
         self.staged.iter().chain(&self.files).copied().collect()
     }
 
-    /// Whether any day file is staged.
+    /// Whether the snapshot staging directory holds any day file (a file with samples of one day).
     pub fn has_day_files(&self) -> bool {
         !self.files.is_empty()
     }
 
     /// Resets the progress so that a new snapshot transfer can begin. The staged pieces are kept
     /// for reuse.
-    pub fn restart_transfer(&mut self) -> Result<(), StorageError> {
+    pub fn restart_snapshot_transfer(&mut self) -> Result<(), StorageError> {
         if self.is_complete {
             std::fs::remove_file(self.dir.join(ORDER_FILE))
                 .map_err(|e| self.io_error("remove the order file of", &e))?;
@@ -263,12 +267,13 @@ impl IncomingState {
         Ok(())
     }
 
-    /// Stages a piece. Returns true if it was the last one and all pieces are on disk. Fails if the
-    /// piece is corrupt, out of order, or from another snapshot.
-    pub fn receive_piece(&mut self, piece: &[u8]) -> Result<bool, StorageError> {
+    /// Stores a piece of a snapshot in the staging directory. Returns true if it was the last one
+    /// and all pieces are on disk. Fails if the piece is corrupt, out of order, or from another
+    /// snapshot.
+    pub fn receive_snapshot_piece(&mut self, piece: &[u8]) -> Result<bool, StorageError> {
         let invalid = |reason| Err(StorageError::corrupt("a state chunk from another node", reason));
         match (Piece::decode(piece)?, self.mark.is_some()) {
-            (Piece::File(id, offset, bytes), _) => self.receive_file_bytes(id, offset, bytes)?,
+            (Piece::File(id, offset, bytes), _) => self.receive_day_file_bytes(id, offset, bytes)?,
             (Piece::Begin(subject, ..), false) if subject != self.subject => {
                 return invalid("it belongs to another shard");
             }
@@ -291,7 +296,7 @@ impl IncomingState {
                 return invalid("it was expected to exist locally but does not");
             }
             (Piece::End(pieces), _) if pieces == self.order.len() as u64 => {
-                self.write_piece_order_file()?;
+                self.write_snapshot_piece_order_file()?;
                 self.is_complete = true;
             }
             (Piece::End(_), _) => return invalid("chunks are missing before the end"),
@@ -328,12 +333,12 @@ impl IncomingState {
         write().map_err(|e| self.io_error("write to", &e))
     }
 
-    fn write_piece_order_file(&self) -> Result<(), StorageError> {
+    fn write_snapshot_piece_order_file(&self) -> Result<(), StorageError> {
         let Some((index, mark)) = &self.mark else { return Ok(()) };
         let mut body = Vec::new();
-        put_varint(&mut body, self.subject.group_number());
+        put_varint(&mut body, self.subject.raft_group_number());
         put_varint(&mut body, index.0);
-        put_bytes(&mut body, mark);
+        put_length_prefixed_bytes(&mut body, mark);
         put_varint(&mut body, self.order.len() as u64);
         for hash in &self.order {
             body.extend_from_slice(&hash.to_le_bytes());
@@ -341,7 +346,7 @@ impl IncomingState {
         self.write_atomically(ORDER_FILE, &encode_checksummed_record(VERSION, &body))
     }
 
-    fn load_piece_order(&mut self, order_file: &[u8]) -> Result<(), StorageError> {
+    fn load_snapshot_piece_order(&mut self, order_file: &[u8]) -> Result<(), StorageError> {
         let corrupt = |e: DecodeError| {
             StorageError::corrupt(format!("{}", self.dir.join(ORDER_FILE).display()), e.to_string())
         };
@@ -355,15 +360,20 @@ impl IncomingState {
             order.push(reader.read_u128().map_err(corrupt)?);
         }
 
-        let is_complete =
-            subject == self.subject.group_number() && order.iter().all(|hash| self.staged.contains(hash));
+        let is_complete = subject == self.subject.raft_group_number()
+            && order.iter().all(|hash| self.staged.contains(hash));
         (self.mark, self.order, self.is_complete) =
             (is_complete.then_some((index, mark)), order, is_complete);
         Ok(())
     }
 
-    /// Appends the records of a staged piece to `out`. Returns their family, and whether the last one continues in the next piece.
-    fn read_piece(&self, hash: u128, out: &mut Vec<u8>) -> Result<(Family, bool), StorageError> {
+    /// Appends the database records of a received snapshot piece to `out`. Returns their column
+    /// family, and whether the last one continues in the next piece.
+    fn read_staged_snapshot_piece(
+        &self,
+        hash: u128,
+        out: &mut Vec<u8>,
+    ) -> Result<(Family, bool), StorageError> {
         let path = self.dir.join(format!("{hash:032x}"));
         let corrupt = |message: String| StorageError::corrupt(format!("{}", path.display()), message);
         let mut piece = Vec::new();
@@ -386,7 +396,7 @@ impl IncomingState {
     }
 
     /// Calls `visit` with the family, key and value of each record, in order.
-    pub(crate) fn for_each_record(
+    pub(crate) fn for_each_snapshot_record(
         &self,
         mut visit: impl FnMut(Family, &[u8], &[u8]) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
@@ -394,7 +404,7 @@ impl IncomingState {
         for hash in &self.order {
             let path = self.dir.join(format!("{hash:032x}"));
             let corrupt = |message: String| StorageError::corrupt(format!("{}", path.display()), message);
-            let (family, is_continued) = self.read_piece(*hash, &mut buffer)?;
+            let (family, is_continued) = self.read_staged_snapshot_piece(*hash, &mut buffer)?;
             if is_continued {
                 continue;
             }
@@ -421,7 +431,7 @@ pub(crate) fn write_snapshot_records(
 ) -> Result<(), StorageError> {
     let mut batch = Batch::default();
     let mut bytes = 0;
-    incoming.for_each_record(|family, key, value| {
+    incoming.for_each_snapshot_record(|family, key, value| {
         if !allowed.contains(&family) {
             return Err(StorageError::corrupt("state from another node", "a record of an unexpected family"));
         }
@@ -442,7 +452,7 @@ mod tests {
     use crate::page::example;
 
     #[test]
-    fn pieces_match_the_example_in_format_md() {
+    fn snapshot_pieces_match_the_documented_format_example() {
         let known = HashSet::new();
         let mut pieces = Vec::new();
         let mut sink = |piece| {
@@ -452,20 +462,21 @@ mod tests {
 
         let mark = (LogIndex(5), b"m".to_vec());
         let mut packer = Packer::begin_snapshot(Subject::Meta, &mark, &known, &mut sink);
-        packer.begin_section(Family::Meta);
-        packer.add_record(&[1, b'a'], b"xyz");
+        packer.begin_column_family_section(Family::Meta);
+        packer.add_key_value_to_snapshot(&[1, b'a'], b"xyz");
         packer.finish_snapshot();
         assert_eq!(pieces[1], example::example_bytes("state piece"));
 
         let dir = tempfile::tempdir().unwrap();
         let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
-        let done: Vec<bool> = pieces.iter().map(|piece| incoming.receive_piece(piece).unwrap()).collect();
+        let done: Vec<bool> =
+            pieces.iter().map(|piece| incoming.receive_snapshot_piece(piece).unwrap()).collect();
         assert_eq!(done, [false, false, true]);
-        assert_eq!(incoming.snapshot_mark(), Some(&mark));
+        assert_eq!(incoming.snapshot_index_and_raft_state(), Some(&mark));
 
         let mut records = Vec::new();
         incoming
-            .for_each_record(|family, key, value| {
+            .for_each_snapshot_record(|family, key, value| {
                 records.push((family, key.to_vec(), value.to_vec()));
                 Ok(())
             })
@@ -474,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn record_larger_than_a_piece_continues_in_the_next() {
+    fn oversized_record_is_split_across_snapshot_pieces() {
         let known = HashSet::new();
         let large: Vec<u8> = (0..5 * PIECE_BYTES).map(|i| (i * 7 % 251) as u8).collect();
         let mut pieces = Vec::new();
@@ -485,21 +496,21 @@ mod tests {
         };
 
         let mut packer = Packer::begin_snapshot(Subject::Meta, &(LogIndex(5), Vec::new()), &known, &mut sink);
-        packer.begin_section(Family::Meta);
-        packer.add_record(b"k", &large);
-        packer.add_record(b"l", b"small");
+        packer.begin_column_family_section(Family::Meta);
+        packer.add_key_value_to_snapshot(b"k", &large);
+        packer.add_key_value_to_snapshot(b"l", b"small");
         packer.finish_snapshot();
         assert!(pieces.len() > 4);
 
         let dir = tempfile::tempdir().unwrap();
         let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
         for piece in &pieces {
-            incoming.receive_piece(piece).unwrap();
+            incoming.receive_snapshot_piece(piece).unwrap();
         }
 
         let mut found = Vec::new();
         incoming
-            .for_each_record(|_, key, value| {
+            .for_each_snapshot_record(|_, key, value| {
                 found.push((key.to_vec(), value == large));
                 Ok(())
             })

@@ -47,7 +47,11 @@ pub fn preferred_node(bucket: u16, nodes: &[NodeId]) -> Option<NodeId> {
 /// Returns the owner of each bucket, given the previous owners (initially empty) and the load of
 /// each bucket in any unit. A missing load counts as zero. Returns an empty list if `nodes` is
 /// empty.
-pub fn assign_buckets(previous_owners: &[NodeId], nodes: &[NodeId], loads: &[u64]) -> Vec<NodeId> {
+pub fn assign_target_buckets_to_nodes(
+    previous_owners: &[NodeId],
+    nodes: &[NodeId],
+    loads: &[u64],
+) -> Vec<NodeId> {
     if nodes.is_empty() {
         return Vec::new();
     }
@@ -59,13 +63,14 @@ pub fn assign_buckets(previous_owners: &[NodeId], nodes: &[NodeId], loads: &[u64
         let preferred = assignment.nodes_by_preference(bucket)[0];
         let owner = previous_owners.get(bucket).and_then(|owner| nodes.iter().position(|node| node == owner));
         match owner {
-            _ if is_new[preferred] => assignment.assign_bucket(bucket, preferred),
-            Some(owner) => assignment.assign_bucket(bucket, owner),
+            _ if is_new[preferred] => assignment.assign_target_bucket(bucket, preferred),
+            Some(owner) => assignment.assign_target_bucket(bucket, owner),
             None => unassigned.push(bucket),
         }
     }
 
-    // Assign heavy buckets first, while every node still has spare capacity.
+    // Assign the most heavily loaded target buckets first, while every node still has spare
+    // capacity.
     unassigned.sort_by_key(|bucket| Reverse(assignment.weights[*bucket]));
     for bucket in unassigned {
         let order = assignment.nodes_by_preference(bucket);
@@ -73,10 +78,10 @@ pub fn assign_buckets(previous_owners: &[NodeId], nodes: &[NodeId], loads: &[u64
             assignment.node_weights[**node] + assignment.weights[bucket] <= assignment.max_weight
         };
         let node = order.iter().find(has_capacity).copied().unwrap_or_else(|| assignment.least_loaded_node());
-        assignment.assign_bucket(bucket, node);
+        assignment.assign_target_bucket(bucket, node);
     }
 
-    assignment.rebalance_buckets();
+    assignment.rebalance_target_buckets();
     assignment.owners.iter().map(|owner| nodes[*owner]).collect()
 }
 
@@ -115,7 +120,7 @@ impl<'a> Assignment<'a> {
         order
     }
 
-    fn assign_bucket(&mut self, bucket: usize, node: usize) {
+    fn assign_target_bucket(&mut self, bucket: usize, node: usize) {
         self.owners[bucket] = node;
         self.node_weights[node] += self.weights[bucket];
     }
@@ -126,7 +131,7 @@ impl<'a> Assignment<'a> {
 
     /// Moves buckets from the most to the least loaded node while the former exceeds `max_weight`
     /// and a move narrows the gap.
-    fn rebalance_buckets(&mut self) {
+    fn rebalance_target_buckets(&mut self) {
         loop {
             let from = (0..self.node_weights.len())
                 .max_by_key(|node| (self.node_weights[*node], *node))
@@ -144,7 +149,7 @@ impl<'a> Assignment<'a> {
             // more evenly, moving empty buckets is pointless.
             let Some(bucket) = best.filter(|bucket| gain(*bucket) > self.mean_weight / 2000) else { return };
             self.node_weights[from] -= self.weights[bucket];
-            self.assign_bucket(bucket, to);
+            self.assign_target_bucket(bucket, to);
         }
     }
 }
@@ -153,7 +158,7 @@ impl<'a> Assignment<'a> {
 mod tests {
     use super::*;
 
-    fn node_ids(ids: std::ops::Range<u64>) -> Vec<NodeId> {
+    fn scrambled_node_ids(ids: std::ops::Range<u64>) -> Vec<NodeId> {
         // Scramble the ids, because real node ids are random.
         ids.map(|id| NodeId((id + 1).wrapping_mul(0xd134_2543_de82_ef95))).collect()
     }
@@ -173,7 +178,7 @@ mod tests {
     }
 
     /// Returns the bucket loads of `targets` equally heavy targets in pseudo-random buckets.
-    fn random_loads(targets: u64) -> Vec<u64> {
+    fn random_target_bucket_loads(targets: u64) -> Vec<u64> {
         let mut loads = vec![0; BUCKETS];
         for target in 0..targets {
             let key = (target + 7).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -185,13 +190,13 @@ mod tests {
     #[test]
     fn load_is_bounded_and_adding_or_removing_a_node_moves_only_its_share() {
         for targets in [100, 1000, 10_000] {
-            let loads = random_loads(targets);
+            let loads = random_target_bucket_loads(targets);
             for n in [1, 2, 3, 4, 7, 12] {
-                let few = node_ids(0..n);
-                let more = node_ids(0..n + 1);
-                let before = assign_buckets(&[], &few, &loads);
-                let grown = assign_buckets(&before, &more, &loads);
-                let shrunk = assign_buckets(&grown, &few, &loads);
+                let few = scrambled_node_ids(0..n);
+                let more = scrambled_node_ids(0..n + 1);
+                let before = assign_target_buckets_to_nodes(&[], &few, &loads);
+                let grown = assign_target_buckets_to_nodes(&before, &more, &loads);
+                let shrunk = assign_target_buckets_to_nodes(&grown, &few, &loads);
 
                 for (owners, nodes) in [(&before, &few), (&grown, &more), (&shrunk, &few)] {
                     // Allow one target above the load bound, because a single target cannot be
@@ -211,7 +216,11 @@ mod tests {
                         "{targets} targets, {n} nodes plus one: {share} moved"
                     );
                 }
-                assert_eq!(assign_buckets(&before, &few, &loads), before, "nothing moves without a reason");
+                assert_eq!(
+                    assign_target_buckets_to_nodes(&before, &few, &loads),
+                    before,
+                    "nothing moves without a reason"
+                );
             }
         }
     }
@@ -219,9 +228,9 @@ mod tests {
     #[test]
     fn few_targets_are_divided_as_evenly_as_possible() {
         for targets in [3, 10, 12] {
-            let loads = random_loads(targets);
-            let three = node_ids(0..3);
-            let owners = assign_buckets(&[], &three, &loads);
+            let loads = random_target_bucket_loads(targets);
+            let three = scrambled_node_ids(0..3);
+            let owners = assign_target_buckets_to_nodes(&[], &three, &loads);
             let target_count = |node| {
                 (0..BUCKETS)
                     .filter(|index| owners[*index] == node)
@@ -232,24 +241,24 @@ mod tests {
             assert_eq!(counts.iter().sum::<u64>(), targets);
             assert!(counts.iter().all(|count| count.abs_diff(targets / 3) <= 1), "{counts:?}");
         }
-        assert_eq!(assign_buckets(&[], &[], &[]), []);
+        assert_eq!(assign_target_buckets_to_nodes(&[], &[], &[]), []);
     }
 
     #[test]
-    fn load_shift_moves_only_necessary_buckets() {
-        let three = node_ids(0..3);
-        let mut loads = random_loads(3000);
-        let before = assign_buckets(&[], &three, &loads);
+    fn scrape_load_change_moves_only_necessary_target_buckets() {
+        let three = scrambled_node_ids(0..3);
+        let mut loads = random_target_bucket_loads(3000);
+        let before = assign_target_buckets_to_nodes(&[], &three, &loads);
 
         // One node's load grows by a tenth, which is within the bound.
         let mut heavier = loads.clone();
         (0..BUCKETS)
             .filter(|index| before[*index] == three[0])
             .for_each(|index| heavier[index] += heavier[index] / 10);
-        assert_eq!(assign_buckets(&before, &three, &heavier), before);
+        assert_eq!(assign_target_buckets_to_nodes(&before, &three, &heavier), before);
 
         (0..BUCKETS).filter(|index| before[*index] == three[0]).for_each(|index| loads[index] *= 2);
-        let after = assign_buckets(&before, &three, &loads);
+        let after = assign_target_buckets_to_nodes(&before, &three, &loads);
         assert!(max_relative_load(&after, &three, &loads) <= 1.16);
         assert!(moved_load_fraction(&before, &after, &loads) < 0.2);
 

@@ -14,15 +14,15 @@ use crate::shard_map::{KeyRange, MapVersion, ShardMap};
 pub fn encode(map: &ShardMap) -> Vec<u8> {
     let mut out = Vec::new();
     varint::push(&mut out, map.epoch().0);
-    varint::push(&mut out, u64::from(map.scheme()));
+    varint::push(&mut out, u64::from(map.placement_key_version()));
     varint::push(&mut out, map.versions().len() as u64);
 
     for version in map.versions() {
         let day = version.valid_from_day();
         varint::push(&mut out, varint::zigzag(day));
-        varint::push(&mut out, version.ranges().len() as u64);
+        varint::push(&mut out, version.key_ranges().len() as u64);
         let mut previous = 0;
-        for range in version.ranges() {
+        for range in version.key_ranges() {
             varint::push(&mut out, range.first - previous);
             varint::push(&mut out, u64::from(range.shard.0));
             previous = range.first;
@@ -82,17 +82,17 @@ mod tests {
 
     #[test]
     fn encoding_is_stable() {
-        let bytes = encode(&ShardMap::new_initial(2));
+        let bytes = encode(&ShardMap::new_with_equal_key_ranges(2));
         let day = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
         let half = [0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x01];
         let expected = [&[1, 1, 1][..], &day, &[2, 0, 1], &half, &[2]].concat();
         assert_eq!(bytes, expected);
-        assert_eq!(decode(&bytes), Ok(ShardMap::new_initial(2)));
+        assert_eq!(decode(&bytes), Ok(ShardMap::new_with_equal_key_ranges(2)));
     }
 
     #[test]
     fn truncated_and_trailing_bytes_are_rejected() {
-        let bytes = encode(&ShardMap::new_initial(3));
+        let bytes = encode(&ShardMap::new_with_equal_key_ranges(3));
         for cut in 0..bytes.len() {
             assert!(decode(&bytes[..cut]).is_err(), "cut at {cut}");
         }

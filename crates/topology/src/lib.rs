@@ -17,7 +17,9 @@ pub mod replicas;
 pub mod shard_map;
 pub mod space;
 
-pub use placement::{Placement, SourceKey, compute_series_placement, family_key, placement_key, source_key};
+pub use placement::{
+    Placement, SourceKey, compute_series_placement, metric_metadata_placement_key, placement_key, source_key,
+};
 pub use shard_map::{KeyRange, MapVersion, ShardMap, day_of_timestamp};
 
 /// An error from validating or decoding a shard map.

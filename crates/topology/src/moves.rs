@@ -207,7 +207,10 @@ impl Layout {
         let mut added = Vec::new();
         for (_, shard) in lacking {
             for node in self.pick_targets_for_missing_replicas(shard).unwrap_or_default() {
-                self.apply_change(&ReplicaChange { shard, from: None, to: Some(node) }, false);
+                self.apply_replica_change_to_layout(
+                    &ReplicaChange { shard, from: None, to: Some(node) },
+                    false,
+                );
                 added.push((shard, node));
             }
         }
@@ -240,7 +243,7 @@ impl Layout {
     }
 
     /// Returns the lost or drained node whose replica moves next.
-    fn next_node_to_evict(&self, replicas: &ShardReplicas) -> Option<NodeId> {
+    fn next_node_to_move_replica_off(&self, replicas: &ShardReplicas) -> Option<NodeId> {
         let threshold = if replicas.is_moving() { NodeCapacity::Lost } else { NodeCapacity::Drained };
         replicas
             .nodes
@@ -251,7 +254,7 @@ impl Layout {
     }
 
     fn eviction_target_candidates(&self, replicas: &ShardReplicas) -> Vec<NodeId> {
-        self.next_node_to_evict(replicas)
+        self.next_node_to_move_replica_off(replicas)
             .map(|from| self.candidates_in_best_zones(&replicas.nodes, Some(from)))
             .unwrap_or_default()
     }
@@ -280,7 +283,7 @@ impl Layout {
     /// Returns the next required replica changes: removals of surplus replicas, or a move off a
     /// lost or drained node. Unlike balancing, these do not wait for a quiet cluster. They all
     /// concern one shard; shards with the fewest live replicas come first.
-    pub fn next_required_changes(&self) -> Vec<ReplicaChange> {
+    pub fn next_required_replica_changes(&self) -> Vec<ReplicaChange> {
         let live_replicas = |replicas: &ShardReplicas| {
             replicas.nodes.iter().filter(|node| self.node_capacity(**node) != NodeCapacity::Lost).count()
         };
@@ -302,11 +305,11 @@ impl Layout {
         let loads = self.node_loads();
         let per_shard = shards
             .into_iter()
-            .map(|(shard, replicas)| self.required_changes_for_shard(*shard, replicas, &loads));
+            .map(|(shard, replicas)| self.required_replica_changes_for_shard(*shard, replicas, &loads));
         per_shard.into_iter().find(|changes| !changes.is_empty()).unwrap_or_default()
     }
 
-    fn required_changes_for_shard(
+    fn required_replica_changes_for_shard(
         &self,
         shard: ShardId,
         replicas: &ShardReplicas,
@@ -332,7 +335,7 @@ impl Layout {
             return removals;
         }
 
-        let Some(from) = self.next_node_to_evict(replicas) else { return Vec::new() };
+        let Some(from) = self.next_node_to_move_replica_off(replicas) else { return Vec::new() };
         self.pick_move_target(shard, from, loads).map(|to| change(from, Some(to))).into_iter().collect()
     }
 
@@ -416,7 +419,7 @@ impl Layout {
     }
 
     /// Updates the layout as if `change` were in progress, or complete if `is_done` is set.
-    pub fn apply_change(&mut self, change: &ReplicaChange, is_done: bool) {
+    pub fn apply_replica_change_to_layout(&mut self, change: &ReplicaChange, is_done: bool) {
         let Some(replicas) = self.shards.get_mut(&change.shard) else { return };
         if let Some(space) = &mut self.space {
             if let Some(to) = change.to.filter(|to| !replicas.leaving.contains(to)) {
@@ -448,14 +451,14 @@ impl Layout {
         // The loop ends because moving shards are skipped, and each lost replica is replaced only
         // once.
         for _ in 0..self.shards.len() * 2 {
-            let mut next = self.next_required_changes();
+            let mut next = self.next_required_replica_changes();
             if next.is_empty() && allow_balancing && is_healthy {
                 next.extend(self.next_balancing_move());
             }
             if next.is_empty() {
                 break;
             }
-            next.iter().for_each(|change| self.apply_change(change, false));
+            next.iter().for_each(|change| self.apply_replica_change_to_layout(change, false));
             started.extend(next);
         }
         started
@@ -463,7 +466,7 @@ impl Layout {
 
     /// Returns all future changes in order, assuming that each completes before the next starts:
     /// required changes first, then balancing.
-    pub fn plan_all_changes(mut self) -> Vec<ReplicaChange> {
+    pub fn plan_all_replica_changes(mut self) -> Vec<ReplicaChange> {
         self.max_incoming_transfers = usize::MAX;
         for (shard, replicas) in &mut self.shards {
             if let Some(space) = &mut self.space {
@@ -477,14 +480,14 @@ impl Layout {
         // Every step makes progress, so this bound is only a safeguard against an endless loop.
         let max_changes = self.shards.len() * self.nodes.len() + 1;
         while plan.len() < max_changes {
-            let mut next = self.next_required_changes();
+            let mut next = self.next_required_replica_changes();
             if next.is_empty() {
                 next.extend(self.next_balancing_move());
             }
             if next.is_empty() {
                 break;
             }
-            next.iter().for_each(|change| self.apply_change(change, true));
+            next.iter().for_each(|change| self.apply_replica_change_to_layout(change, true));
             plan.extend(next);
         }
         plan
@@ -553,7 +556,7 @@ mod tests {
             ..Layout::default()
         };
         for (shard, node) in crate::replicas::place_missing_replicas(&sites, &empty, factor) {
-            layout.apply_change(&ReplicaChange { shard, from: None, to: Some(node) }, true);
+            layout.apply_replica_change_to_layout(&ReplicaChange { shard, from: None, to: Some(node) }, true);
         }
         layout.set_shard_weights(
             &(1..).zip(weights).map(|(shard, bytes)| (ShardId(shard), (*bytes, *bytes))).collect(),
@@ -566,9 +569,9 @@ mod tests {
         layout.nodes.insert(site.node, (site, NodeCapacity::Open));
     }
 
-    fn layout_after_changes(layout: &Layout, plan: &[ReplicaChange]) -> Layout {
+    fn layout_after_replica_changes(layout: &Layout, plan: &[ReplicaChange]) -> Layout {
         let mut after = layout.clone();
-        plan.iter().for_each(|change| after.apply_change(change, true));
+        plan.iter().for_each(|change| after.apply_replica_change_to_layout(change, true));
         after
     }
 
@@ -579,22 +582,22 @@ mod tests {
                 // Some shards are five times as large as others.
                 let weights: Vec<u64> = (0..64).map(|n| 100 + (n * 7919 + seed * 104_729) % 400).collect();
                 let mut layout = initial_layout(&vec![""; count], &weights, 3);
-                // Balance by weight first, as a running cluster would have done.
-                layout = layout_after_changes(&layout, &layout.clone().plan_all_changes());
-                assert_eq!(layout.clone().plan_all_changes(), [], "the layout is balanced");
+                // Balance the replicas by shard size first, as a running cluster would have done.
+                layout = layout_after_replica_changes(&layout, &layout.clone().plan_all_replica_changes());
+                assert_eq!(layout.clone().plan_all_replica_changes(), [], "the layout is balanced");
 
                 add_node(&mut layout, 100, "");
-                let plan = layout.clone().plan_all_changes();
+                let plan = layout.clone().plan_all_replica_changes();
                 let moved: f64 = plan.iter().map(|change| layout.shards[&change.shard].weight).sum();
                 assert!(moved / 3.0 <= 1.2 / count as f64, "{count} nodes, seed {seed}: {moved}");
 
-                let after = layout_after_changes(&layout, &plan);
+                let after = layout_after_replica_changes(&layout, &plan);
                 let mean = 3.0 / (count + 1) as f64;
                 assert!(
                     after.node_loads().values().all(|load| (0.75 * mean..1.25 * mean).contains(load)),
                     "{after:?}"
                 );
-                assert_eq!(after.plan_all_changes(), []);
+                assert_eq!(after.plan_all_replica_changes(), []);
             }
         }
     }
@@ -610,15 +613,15 @@ mod tests {
         };
         let mut moves = 0;
         while lost(&layout) > 0 {
-            let next = layout.next_required_changes();
+            let next = layout.next_required_replica_changes();
             assert!(next.len() == 1 && next[0].from == Some(NodeId(2)), "{next:?}");
-            layout.apply_change(&next[0], true);
+            layout.apply_replica_change_to_layout(&next[0], true);
             moves += 1;
         }
         assert_eq!(moves, 6);
 
-        let plan = layout.clone().plan_all_changes();
-        let after = layout_after_changes(&layout, &plan);
+        let plan = layout.clone().plan_all_replica_changes();
+        let after = layout_after_replica_changes(&layout, &plan);
         assert!(
             after
                 .shards
@@ -634,11 +637,11 @@ mod tests {
             few.nodes.get_mut(replica_nodes.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
             let spare = few.nodes.keys().copied().find(|node| !replica_nodes.contains(node)).unwrap();
             few.nodes.get_mut(&spare).unwrap().1 = capacity;
-            assert_eq!(!few.next_required_changes().is_empty(), has_target);
+            assert_eq!(!few.next_required_replica_changes().is_empty(), has_target);
         }
 
-        // A replica is lost during a move, so the leaving node is chosen again. Without a leader,
-        // nothing changes.
+        // If a replica is lost during a move, the node that the shard is leaving is chosen as the
+        // target again. A shard without a leader gets no changes.
         let mut lost = initial_layout(&[""; 5], &[1], 3);
         let replica_nodes = lost.shards[&ShardId(1)].nodes.clone();
         lost.nodes.get_mut(replica_nodes.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
@@ -646,12 +649,12 @@ mod tests {
         let leaving_node = NodeId(replicas.nodes.last().unwrap().0 % 5 + 1);
         replicas.leaving.insert(leaving_node);
         assert_eq!(
-            lost.next_required_changes()[0].to,
+            lost.next_required_replica_changes()[0].to,
             Some(leaving_node),
             "the node that still holds the replica keeps it"
         );
         lost.shards.get_mut(&ShardId(1)).unwrap().is_leaderless = true;
-        assert_eq!(lost.next_required_changes(), []);
+        assert_eq!(lost.next_required_replica_changes(), []);
     }
 
     #[test]
@@ -667,7 +670,7 @@ mod tests {
     fn zone_spread_precedes_load_and_surplus_replicas_leave_drained_nodes() {
         let mut layout = initial_layout(&["a", "a", "b"], &[1; 6], 3);
         add_node(&mut layout, 4, "c");
-        let spread_out = layout_after_changes(&layout, &layout.clone().plan_all_changes());
+        let spread_out = layout_after_replica_changes(&layout, &layout.clone().plan_all_replica_changes());
         for replicas in spread_out.shards.values() {
             assert!(
                 replicas.nodes.contains(&NodeId(3)) && replicas.nodes.contains(&NodeId(4)),
@@ -677,7 +680,7 @@ mod tests {
 
         layout.replication_factor = 1;
         layout.nodes.get_mut(&NodeId(3)).unwrap().1 = NodeCapacity::Drained;
-        let unreplicated = layout_after_changes(&layout, &layout.clone().plan_all_changes());
+        let unreplicated = layout_after_replica_changes(&layout, &layout.clone().plan_all_replica_changes());
         assert!(
             unreplicated
                 .shards
@@ -704,12 +707,12 @@ mod tests {
         for (shard, replicas) in &layout.shards {
             replicas.nodes.iter().for_each(|node| space.reserve_replica_space(*shard, *node));
         }
-        space.reduce_headroom_to_fullest_node();
+        space.cap_headroom_at_that_of_fullest_node();
         Layout { space: Some(space), ..layout.clone() }
     }
 
     #[test]
-    fn a_move_waits_for_a_busy_or_closed_node_in_its_zone() {
+    fn replica_move_waits_until_a_node_in_its_zone_can_receive_it() {
         for capacity in [NodeCapacity::Drained, NodeCapacity::Lost] {
             let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 24], 3);
             set_node_capacity(&mut layout, 1, capacity);
@@ -759,10 +762,10 @@ mod tests {
     fn replicas_move_to_an_empty_node_even_at_the_size_limit() {
         let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 8], 3);
         add_node(&mut layout, 4, "a");
-        assert_eq!(layout_with_sizes(&layout, 1000, Some(801)).plan_all_changes().len(), 4);
+        assert_eq!(layout_with_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(), 4);
 
         set_node_capacity(&mut layout, 1, NodeCapacity::Drained);
-        assert_eq!(layout_with_sizes(&layout, 1000, Some(801)).plan_all_changes().len(), 8);
+        assert_eq!(layout_with_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(), 8);
     }
 
     #[test]

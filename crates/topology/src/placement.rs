@@ -28,9 +28,9 @@ mod domain {
     pub(super) const FAMILY: u8 = 5;
 }
 
-/// A stable 128-bit hash that identifies a source. Series share a source if they have the same
-/// (tenant, `job`, `instance`), or, without `instance`, the same (tenant, `job`, top 8 bits of the
-/// placement key).
+/// A stable 128-bit hash that identifies a source: a set of series that are stored together,
+/// usually those of one scrape target. Series share a source if they have the same (tenant, `job`,
+/// `instance`), or, without `instance`, the same (tenant, `job`, top 8 bits of the placement key).
 ///
 /// Source keys sort in the same order as the high bits of their placement keys: the top 8 bits for
 /// series without `instance`, all but the [`LOW_BITS`] for other series.
@@ -90,7 +90,7 @@ pub fn target_key_range(tenant: &TenantId, job: &str, instance: &str) -> (u64, u
 }
 
 /// Returns the key by which the metadata of the metric family `family` is routed.
-pub fn family_key(tenant: &TenantId, family: &str) -> u64 {
+pub fn metric_metadata_placement_key(tenant: &TenantId, family: &str) -> u64 {
     let mut bytes = vec![domain::FAMILY];
     push_label_pair(&mut bytes, tenant.as_str(), family);
     xxh3_64(&bytes)
@@ -181,7 +181,10 @@ mod tests {
             "b50d050b955a2db9 b57590c9304eb42db15b1d1e5ac6bf29",
         );
         check("anonymous", "__name__=x,zone=eu", "5725cf49c837991f 5722cf381f094ca411b65167ea2c26e6");
-        assert_eq!(format!("{:016x}", family_key(&tenant_id("anonymous"), "up")), "ce4d318bd12d62c6");
+        assert_eq!(
+            format!("{:016x}", metric_metadata_placement_key(&tenant_id("anonymous"), "up")),
+            "ce4d318bd12d62c6"
+        );
     }
 
     #[test]

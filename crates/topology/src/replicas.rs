@@ -28,7 +28,7 @@ impl Site {
 }
 
 /// Returns the (shard, node) pairs to add so that each shard has `factor` replicas, or one on every
-/// site if there are fewer sites. The result is ordered by shard.
+/// node of `sites` if there are fewer nodes. The result is ordered by shard.
 ///
 /// `placed` holds the existing replicas and must list every shard. Zones without a replica of the
 /// shard are preferred, then nodes with the fewest replicas, then the lowest node id.
@@ -66,7 +66,7 @@ pub fn place_missing_replicas(
 
 /// Returns the number of voters in a meta group of `nodes` nodes. It is odd, because an even number
 /// tolerates no more failures than the odd number below it.
-fn meta_voter_count(nodes: usize) -> usize {
+fn meta_group_voter_count(nodes: usize) -> usize {
     match nodes {
         0 => 0,
         1 | 2 => 1,
@@ -80,7 +80,7 @@ fn meta_voter_count(nodes: usize) -> usize {
 pub fn meta_voters(sites: &[Site], current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let mut voters: BTreeSet<NodeId> = BTreeSet::new();
     let mut zones: BTreeMap<(String, u64), usize> = BTreeMap::new();
-    while voters.len() < meta_voter_count(sites.len()) {
+    while voters.len() < meta_group_voter_count(sites.len()) {
         let candidates = sites.iter().filter(|site| !voters.contains(&site.node));
         let best = candidates.min_by_key(|site| {
             let in_zone = zones.get(&site.zone_key()).copied().unwrap_or(0);
@@ -116,18 +116,18 @@ pub fn next_leadership_transfer(
 mod tests {
     use super::*;
 
-    fn sites_in_zones(zones: &[&str]) -> Vec<Site> {
+    fn nodes_in_zones(zones: &[&str]) -> Vec<Site> {
         (1..).zip(zones).map(|(node, zone)| Site { node: NodeId(node), zone: (*zone).to_owned() }).collect()
     }
 
-    fn unplaced_shards(shards: u32) -> BTreeMap<ShardId, Vec<NodeId>> {
+    fn shards_without_replicas(shards: u32) -> BTreeMap<ShardId, Vec<NodeId>> {
         (1..=shards).map(|shard| (ShardId(shard), Vec::new())).collect()
     }
 
     #[test]
     fn replicas_are_spread_over_zones_first_and_evenly() {
-        let sites = sites_in_zones(&["a", "a", "b", "c", ""]);
-        let missing = place_missing_replicas(&sites, &unplaced_shards(10), 3);
+        let sites = nodes_in_zones(&["a", "a", "b", "c", ""]);
+        let missing = place_missing_replicas(&sites, &shards_without_replicas(10), 3);
         assert_eq!(missing.len(), 30);
 
         let mut by_shard: BTreeMap<ShardId, Vec<NodeId>> = BTreeMap::new();
@@ -150,27 +150,27 @@ mod tests {
     #[test]
     fn new_nodes_get_missing_replicas_up_to_one_per_node() {
         let placed: BTreeMap<_, _> = (1..=8).map(|shard| (ShardId(shard), vec![NodeId(1)])).collect();
-        let missing = place_missing_replicas(&sites_in_zones(&["", "", ""]), &placed, 3);
+        let missing = place_missing_replicas(&nodes_in_zones(&["", "", ""]), &placed, 3);
         assert_eq!(missing.len(), 16);
         assert!(missing.iter().all(|(_, node)| *node != NodeId(1)));
-        assert_eq!(place_missing_replicas(&sites_in_zones(&["", ""]), &placed, 3).len(), 8);
+        assert_eq!(place_missing_replicas(&nodes_in_zones(&["", ""]), &placed, 3).len(), 8);
     }
 
     #[test]
     fn meta_voters_are_odd_in_number_spread_over_zones_and_kept_if_possible() {
         let none = BTreeSet::new();
-        assert_eq!(meta_voters(&sites_in_zones(&[""]), &none).len(), 1);
+        assert_eq!(meta_voters(&nodes_in_zones(&[""]), &none).len(), 1);
         assert_eq!(
-            meta_voters(&sites_in_zones(&["", ""]), &BTreeSet::from([NodeId(2)])),
+            meta_voters(&nodes_in_zones(&["", ""]), &BTreeSet::from([NodeId(2)])),
             BTreeSet::from([NodeId(2)])
         );
 
-        let spread = meta_voters(&sites_in_zones(&["a", "a", "b", "c"]), &none);
+        let spread = meta_voters(&nodes_in_zones(&["a", "a", "b", "c"]), &none);
         assert_eq!(spread, BTreeSet::from([NodeId(1), NodeId(3), NodeId(4)]));
         let current = BTreeSet::from([NodeId(2), NodeId(3), NodeId(4)]);
-        assert_eq!(meta_voters(&sites_in_zones(&["a", "a", "b", "c"]), &current), current);
+        assert_eq!(meta_voters(&nodes_in_zones(&["a", "a", "b", "c"]), &current), current);
 
-        assert_eq!(meta_voters(&sites_in_zones(&["a"; 7]), &none).len(), 5);
+        assert_eq!(meta_voters(&nodes_in_zones(&["a"; 7]), &none).len(), 5);
     }
 
     #[test]

@@ -35,14 +35,14 @@ pub struct KeyRange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapVersion {
     valid_from_day: i64,
-    ranges: Vec<KeyRange>,
+    key_ranges: Vec<KeyRange>,
 }
 
 impl MapVersion {
     /// Creates a shard map version without validating it; [`ShardMap::new`] does that.
     /// `valid_from_day` is `i64::MIN` for the first version of a map.
     pub fn new(valid_from_day: i64, ranges: Vec<KeyRange>) -> Self {
-        Self { valid_from_day, ranges }
+        Self { valid_from_day, key_ranges: ranges }
     }
 
     /// Returns the first day to which this shard map version applies. `i64::MIN` means no lower
@@ -53,8 +53,8 @@ impl MapVersion {
 
     /// Returns this version's placement key ranges in ascending order. The first one starts at key
     /// 0.
-    pub fn ranges(&self) -> &[KeyRange] {
-        &self.ranges
+    pub fn key_ranges(&self) -> &[KeyRange] {
+        &self.key_ranges
     }
 
     /// Returns the first sample timestamp to which this shard map version applies, in milliseconds.
@@ -64,13 +64,13 @@ impl MapVersion {
 
     /// Returns the shard that holds the placement key `key` in this version of the map.
     pub fn shard_for_key(&self, key: u64) -> ShardId {
-        self.ranges[self.range_index(key)].shard
+        self.key_ranges[self.index_of_range_containing_key(key)].shard
     }
 
     /// Returns the index of the range that contains `key`. One always exists, because the ranges
     /// start at key 0.
-    fn range_index(&self, key: u64) -> usize {
-        self.ranges.partition_point(|range| range.first <= key) - 1
+    fn index_of_range_containing_key(&self, key: u64) -> usize {
+        self.key_ranges.partition_point(|range| range.first <= key) - 1
     }
 }
 
@@ -78,7 +78,7 @@ impl MapVersion {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardMap {
     epoch: Epoch,
-    scheme: u32,
+    placement_key_version: u32,
     versions: Vec<MapVersion>,
 }
 
@@ -105,24 +105,28 @@ impl ShardMap {
             }
             previous = Some(version.valid_from_day);
 
-            if version.ranges.first().is_none_or(|range| range.first != 0) {
+            if version.key_ranges.first().is_none_or(|range| range.first != 0) {
                 return Err(TopologyError::RangeOrder { version: index, range: 0 });
             }
-            if let Some(bad) = version.ranges.windows(2).position(|pair| pair[0].first >= pair[1].first) {
+            if let Some(bad) = version.key_ranges.windows(2).position(|pair| pair[0].first >= pair[1].first) {
                 return Err(TopologyError::RangeOrder { version: index, range: bad + 1 });
             }
         }
 
-        Ok(Self { epoch, scheme, versions })
+        Ok(Self { epoch, placement_key_version: scheme, versions })
     }
 
     /// Creates the first map of a cluster: `n_shards` equal ranges (at least one) for shards 1 to
     /// `n_shards`, at epoch 1. Shard id 0 is never used for data.
-    pub fn new_initial(n_shards: u32) -> Self {
+    pub fn new_with_equal_key_ranges(n_shards: u32) -> Self {
         let n = n_shards.max(1);
         let first_key = |i: u32| ((u128::from(i) << 64) / u128::from(n)) as u64;
         let ranges = (0..n).map(|i| KeyRange { first: first_key(i), shard: ShardId(i + 1) }).collect();
-        Self { epoch: Epoch(1), scheme: SCHEME, versions: vec![MapVersion::new(i64::MIN, ranges)] }
+        Self {
+            epoch: Epoch(1),
+            placement_key_version: SCHEME,
+            versions: vec![MapVersion::new(i64::MIN, ranges)],
+        }
     }
 
     /// Returns the epoch of the shard map, which increases with every change of the map.
@@ -131,8 +135,8 @@ impl ShardMap {
     }
 
     /// Returns the version of the mapping from labels to placement keys that this shard map uses.
-    pub fn scheme(&self) -> u32 {
-        self.scheme
+    pub fn placement_key_version(&self) -> u32 {
+        self.placement_key_version
     }
 
     /// Returns the versions of the shard map in ascending order of time. There is at least one.
@@ -143,7 +147,7 @@ impl ShardMap {
     /// Returns the index in [`ShardMap::versions`] of the version that applies at `timestamp`, and
     /// the time range in which it applies. Callers can reuse the result for all samples in that
     /// range.
-    pub fn version_at(&self, timestamp: i64) -> (usize, TimeRange) {
+    pub fn map_version_at_timestamp(&self, timestamp: i64) -> (usize, TimeRange) {
         let day = day_of_timestamp(timestamp);
         let next = self.versions.partition_point(|version| version.valid_from_day <= day);
         let until = self.versions.get(next).map_or(i64::MAX, |version| version.first_timestamp() - 1);
@@ -153,7 +157,7 @@ impl ShardMap {
 
     /// Returns the shard that holds `key` at sample time `timestamp`.
     pub fn route_sample(&self, key: u64, timestamp: i64) -> ShardId {
-        self.versions[self.version_at(timestamp).0].shard_for_key(key)
+        self.versions[self.map_version_at_timestamp(timestamp).0].shard_for_key(key)
     }
 
     /// Returns the shards that may hold samples in `range`, sorted and deduplicated.
@@ -176,7 +180,7 @@ impl ShardMap {
         range: TimeRange,
     ) -> Vec<ShardId> {
         let equality_value = |name: &str| {
-            matchers.iter().find(|m| m.op() == MatchOp::Equal && m.name() == name).map(Matcher::value)
+            matchers.iter().find(|m| m.match_op() == MatchOp::Equal && m.name() == name).map(Matcher::value)
         };
         match (equality_value("job"), equality_value("instance")) {
             (Some(job), Some(instance)) if !instance.is_empty() => {
@@ -193,11 +197,14 @@ impl ShardMap {
             return Vec::new();
         }
 
-        let oldest = self.version_at(range.after.saturating_add(1)).0;
-        let newest = self.version_at(range.until).0;
+        let oldest = self.map_version_at_timestamp(range.after.saturating_add(1)).0;
+        let newest = self.map_version_at_timestamp(range.until).0;
         let mut shards: Vec<ShardId> = self.versions[oldest..=newest]
             .iter()
-            .flat_map(|version| &version.ranges[version.range_index(first)..=version.range_index(last)])
+            .flat_map(|version| {
+                &version.key_ranges[version.index_of_range_containing_key(first)
+                    ..=version.index_of_range_containing_key(last)]
+            })
             .map(|range| range.shard)
             .collect();
         shards.sort_unstable();
@@ -225,14 +232,14 @@ mod tests {
 
     #[test]
     fn initial_maps_cover_all_keys_evenly() {
-        let map = ShardMap::new_initial(8);
+        let map = ShardMap::new_with_equal_key_ranges(8);
         assert_eq!(map.all_shards(), (1..=8).map(ShardId).collect::<Vec<_>>());
         assert_eq!(map.route_sample(0, 0), ShardId(1));
         assert_eq!(map.route_sample(u64::MAX, i64::MIN), ShardId(8));
         assert_eq!(map.route_sample(1 << 61, i64::MAX), ShardId(2));
         assert_eq!(map.route_sample((1 << 61) - 1, -1), ShardId(1));
-        assert_eq!(ShardMap::new_initial(0), ShardMap::new_initial(1));
-        let rebuilt = ShardMap::new(map.epoch(), map.scheme(), map.versions().to_vec());
+        assert_eq!(ShardMap::new_with_equal_key_ranges(0), ShardMap::new_with_equal_key_ranges(1));
+        let rebuilt = ShardMap::new(map.epoch(), map.placement_key_version(), map.versions().to_vec());
         assert_eq!(rebuilt.as_ref(), Ok(&map));
     }
 
@@ -263,7 +270,7 @@ mod tests {
 
     #[test]
     fn job_and_instance_matchers_select_a_single_shard() {
-        let map = ShardMap::new_initial(8);
+        let map = ShardMap::new_with_equal_key_ranges(8);
         let tenant = TenantId::anonymous();
         let both =
             [Matcher::equal("job", "api"), Matcher::equal("instance", "a:80"), Matcher::equal("x", "y")];
@@ -330,12 +337,12 @@ mod tests {
 
             for (key, timestamp) in keys.iter().zip(&timestamps) {
                 let version = map.versions().iter().rfind(|v| v.valid_from_day() <= day_of_timestamp(*timestamp)).unwrap();
-                let expected = version.ranges().iter().rfind(|r| r.first <= *key).unwrap().shard;
+                let expected = version.key_ranges().iter().rfind(|r| r.first <= *key).unwrap().shard;
                 prop_assert_eq!(map.route_sample(*key, *timestamp), expected);
-                let (index, range) = map.version_at(*timestamp);
+                let (index, range) = map.map_version_at_timestamp(*timestamp);
                 prop_assert_eq!(&map.versions()[index], version);
                 prop_assert!(range.contains(*timestamp) || *timestamp == i64::MIN);
-                prop_assert!(map.shards_in_time_range(TimeRange::closed(*timestamp, *timestamp)).contains(&expected));
+                prop_assert!(map.shards_in_time_range(TimeRange::from_inclusive_bounds(*timestamp, *timestamp)).contains(&expected));
                 let decoded = crate::encoding::decode(&crate::encoding::encode(&map)).unwrap();
                 prop_assert_eq!(&decoded, &map);
             }

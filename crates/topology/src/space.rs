@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use model::{NodeId, ShardId};
 
-/// The minimum fraction of the size limit that moves leave unused, for growth and for samples that
-/// are not flushed yet. The same fraction of a node's data size is kept free on its disk, for
-/// compaction.
+/// The minimum fraction of a node's size limit that replica moves leave unused, for growth and for
+/// samples that are not flushed yet. The same fraction of a node's data size is kept free on its
+/// disk, for compaction.
 pub const HEADROOM: f64 = 0.1;
 
 /// Returns the fraction of the size limit that replica moves leave unused, given the retention
@@ -68,7 +68,7 @@ impl Space {
     /// Lets every node become as full as the fullest node, up to the size limit. This does not
     /// cause earlier deletion, and without it a cluster that is bounded by size could not fill an
     /// empty node.
-    pub fn reduce_headroom_to_fullest_node(&mut self) {
+    pub fn cap_headroom_at_that_of_fullest_node(&mut self) {
         let shares = self.nodes.values().filter_map(|space| Some(space.used as f64 / space.limit? as f64));
         let unused = 1.0 - shares.fold(0.0, f64::max).min(1.0);
 

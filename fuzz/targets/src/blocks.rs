@@ -11,7 +11,7 @@ use model::{TenantId, TimeRange};
 /// The memory limit in bytes for a decoded histogram chunk.
 const CHUNK_LIMIT: usize = 256 << 10;
 
-fn with_checksum(body: &[u8]) -> Vec<u8> {
+fn with_crc32c_appended(body: &[u8]) -> Vec<u8> {
     [body, &crc32c::crc32c(body).to_be_bytes()].concat()
 }
 
@@ -45,8 +45,8 @@ pub(crate) fn fuzz_tsdb_chunk(data: &[u8]) {
     let mut framed = SeriesData::default();
     let is_valid = decode_chunk((*encoding).into(), bytes, CHUNK_LIMIT, &keep, &mut direct).is_ok();
 
-    let file =
-        [b"\x85\xbd\x40\xdd\x01\0\0\0", &encode_varint(bytes.len())[..], &with_checksum(data)].concat();
+    let file = [b"\x85\xbd\x40\xdd\x01\0\0\0", &encode_varint(bytes.len())[..], &with_crc32c_appended(data)]
+        .concat();
     let read = Segment::open(&file[..])
         .and_then(|mut segment| segment.read_chunk(8, CHUNK_LIMIT, &keep, &mut framed));
     assert_eq!((read.is_ok(), &framed.timestamps), (is_valid, &direct.timestamps));
@@ -67,12 +67,14 @@ pub(crate) fn fuzz_tsdb_index(data: &[u8]) {
     };
 
     let mut file =
-        [b"\xba\xaa\xd7\x00\x02", &(symbols.len() as u32).to_be_bytes()[..], &with_checksum(symbols)]
+        [b"\xba\xaa\xd7\x00\x02", &(symbols.len() as u32).to_be_bytes()[..], &with_crc32c_appended(symbols)]
             .concat();
     let start = file.len() as u64;
     file.resize(file.len().next_multiple_of(16), 0);
-    file.extend([encode_varint(series.len()), with_checksum(series)].concat());
-    file.extend(with_checksum([5, start, 0, 0, file.len() as u64, 0].map(u64::to_be_bytes).as_flattened()));
+    file.extend([encode_varint(series.len()), with_crc32c_appended(series)].concat());
+    file.extend(with_crc32c_appended(
+        [5, start, 0, 0, file.len() as u64, 0].map(u64::to_be_bytes).as_flattened(),
+    ));
     check_index_file(&file);
 }
 
@@ -94,9 +96,9 @@ fn check_index_file(file: &[u8]) {
 /// Fuzzes TSDB tombstones. The input is read as a whole file, and as the content of a file with a
 /// valid header and checksum.
 pub(crate) fn fuzz_tombstones(data: &[u8]) {
-    for file in [data, &[b"\x01\x30\xba\x30\x01", &with_checksum(data)[..]].concat()] {
+    for file in [data, &[b"\x01\x30\xba\x30\x01", &with_crc32c_appended(data)[..]].concat()] {
         if let Ok(tombstones) = Tombstones::parse(file) {
-            assert!(!tombstones.timestamp_filter(1, TimeRange::closed(0, 9))(10));
+            assert!(!tombstones.timestamp_filter(1, TimeRange::from_inclusive_bounds(0, 9))(10));
         }
     }
 }
@@ -115,7 +117,7 @@ pub(crate) fn fuzz_remote_read_frame(data: &[u8]) {
         assert!(length <= bytes.len());
         // Decode only a limited time range: a float can be encoded in one bit, so a frame can hold
         // very many samples.
-        let range = TimeRange::closed(0, 10_000);
+        let range = TimeRange::from_inclusive_bounds(0, 10_000);
         frame_series
             .iter()
             .filter_map(|series| series.decode_samples(CHUNK_LIMIT, range).ok())
@@ -130,8 +132,8 @@ pub(crate) fn fuzz_import_request(data: &[u8]) {
     for series in &all_series {
         let count = series.data.timestamps.len() as u64;
         assert_eq!(Digest::from_samples(&series.data, series.range).samples, count);
-        assert_eq!(import::compare_with_stored(series, &series.data).identical, count);
-        let comparison = import::compare_with_stored(series, &all_series[0].data);
+        assert_eq!(import::compare_with_stored_samples(series, &series.data).identical, count);
+        let comparison = import::compare_with_stored_samples(series, &all_series[0].data);
         assert_eq!(
             comparison.identical + comparison.conflicting + comparison.covered + comparison.missing,
             count
@@ -140,7 +142,7 @@ pub(crate) fn fuzz_import_request(data: &[u8]) {
         let mut remaining = series.clone();
         import::remove_stored_samples(&mut remaining, &all_series[0].data);
         let mut batch = WriteBatch::new(TenantId::anonymous());
-        import::push_to_batch(&mut batch, &remaining.data, remaining.range);
+        import::append_samples_to_write_batch(&mut batch, &remaining.data, remaining.range);
         assert_eq!(batch.samples.len() + batch.histograms.len(), remaining.data.timestamps.len());
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn fuzz_template(data: &[u8]) {
     let limits = Limits { steps: 20_000, output: 10_000 };
     let data = Value::any_map(
         [
-            ("S", Value::text("<a href='x'>é")),
+            ("S", Value::new_text("<a href='x'>é")),
             ("L", Value::any_list(vec![Value::Float(1.5), Value::Nil])),
             ("T", Value::Time(Time::from_ms(1_766_080_513_120))),
         ]

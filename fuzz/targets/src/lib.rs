@@ -101,7 +101,7 @@ const WHOLE: &[Target] = &[
     fuzz_target("smtp", alert::fuzz_smtp),
     fuzz_target("posted_alerts", api::fuzz::fuzz_posted_alerts),
     fuzz_target("page", stored::fuzz_page),
-    fuzz_target("index", stored::fuzz_sealed_index),
+    fuzz_target("index", stored::fuzz_sealed_label_index),
     fuzz_target("day_file", storage::fuzz_day_file),
     fuzz_target("entry", stored::fuzz_log_entry),
     high_memory_fuzz_target("log", stored::fuzz_wal_corruption),

@@ -16,15 +16,15 @@ const MAX_DECOMPRESSED: usize = 1 << 20;
 
 /// Fuzzes the Prometheus text format, with and without conversion of classic histograms.
 pub(crate) fn fuzz_text_exposition(data: &[u8]) {
-    check_exposition(data, TextFormat::Prometheus);
+    assert_exposition_parser_invariants(data, TextFormat::Prometheus);
 }
 
 /// Fuzzes the OpenMetrics text format.
 pub(crate) fn fuzz_openmetrics(data: &[u8]) {
-    check_exposition(data, TextFormat::OpenMetrics);
+    assert_exposition_parser_invariants(data, TextFormat::OpenMetrics);
 }
 
-fn check_exposition(data: &[u8], format: TextFormat) {
+fn assert_exposition_parser_invariants(data: &[u8], format: TextFormat) {
     let mut builder = LabelsBuilder::new();
     let mut parser = Parser::new(data, format);
     let mut entries = 0;
@@ -45,7 +45,7 @@ fn check_exposition(data: &[u8], format: TextFormat) {
     while let Ok(Some(entry)) = converted.next() {
         if let ConvertedEntry::Histogram { series, histogram, .. } = entry {
             assert!(decode_series_labels(&series, model::MetricKind::Unknown, &mut builder).is_ok());
-            check_histogram(&histogram);
+            assert_histogram_is_well_formed(&histogram);
         }
     }
 }
@@ -64,7 +64,7 @@ pub(crate) fn fuzz_protobuf_scrape(data: &[u8]) {
                     Value::Float(value) => {
                         assert!(!model::is_stale(value), "a scrape never yields staleness markers")
                     }
-                    Value::Histogram(histogram) => check_histogram(&histogram),
+                    Value::Histogram(histogram) => assert_histogram_is_well_formed(&histogram),
                 }
             }
             Ok(())
@@ -75,7 +75,7 @@ pub(crate) fn fuzz_protobuf_scrape(data: &[u8]) {
 /// Fuzzes decompressed remote write 1.0 requests.
 pub(crate) fn fuzz_remote_write_v1(data: &[u8]) {
     if let Ok(decoded) = remote_write::decode_v1_with_limits(data.to_vec(), TenantId::anonymous(), &LIMITS) {
-        check_batch_bounds(&decoded.batch);
+        assert_write_batch_ranges_in_bounds(&decoded.batch);
     }
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn fuzz_remote_write_v1(data: &[u8]) {
 pub(crate) fn fuzz_remote_write_v2(data: &[u8]) {
     for typed in [false, true] {
         if let Ok(decoded) = remote_write::decode_v2(data, TenantId::anonymous(), &LIMITS, typed) {
-            check_batch_bounds(&decoded.batch);
+            assert_write_batch_ranges_in_bounds(&decoded.batch);
         }
     }
 }
@@ -111,15 +111,15 @@ pub(crate) fn fuzz_negotiation_headers(data: &[u8]) {
 
 /// Fuzzes OTLP requests in protobuf encoding.
 pub(crate) fn fuzz_otlp_protobuf(data: &[u8]) {
-    check_otlp_translation(data, OtlpEncoding::Protobuf);
+    assert_otlp_translation_invariants(data, OtlpEncoding::Protobuf);
 }
 
 /// Fuzzes OTLP requests in JSON encoding.
 pub(crate) fn fuzz_otlp_json(data: &[u8]) {
-    check_otlp_translation(data, OtlpEncoding::Json);
+    assert_otlp_translation_invariants(data, OtlpEncoding::Json);
 }
 
-fn check_otlp_translation(data: &[u8], encoding: OtlpEncoding) {
+fn assert_otlp_translation_invariants(data: &[u8], encoding: OtlpEncoding) {
     for (strategy, convert_histograms) in
         [(Strategy::UnderscoreEscapingWithSuffixes, false), (Strategy::NoTranslation, true)]
     {
@@ -128,7 +128,7 @@ fn check_otlp_translation(data: &[u8], encoding: OtlpEncoding) {
         let Ok(translated) = translate_otlp_request(data, encoding, &context, &settings) else { continue };
 
         assert!(translated.rejected <= translated.points);
-        check_batch_bounds(&translated.batch);
+        assert_write_batch_ranges_in_bounds(&translated.batch);
 
         let mut builder = LabelsBuilder::new();
         for series in &translated.batch.series {
@@ -156,7 +156,7 @@ pub(crate) fn fuzz_gzip(data: &[u8]) {
 
 /// Checks that all ranges of a batch are in bounds, and that the batch is within the request
 /// limits.
-fn check_batch_bounds(batch: &WriteBatch) {
+fn assert_write_batch_ranges_in_bounds(batch: &WriteBatch) {
     let assert_in_bounds = |range: &std::ops::Range<u32>, length: usize| {
         assert!(range.start <= range.end && range.end as usize <= length, "{range:?} of {length}");
     };
@@ -177,7 +177,7 @@ fn check_batch_bounds(batch: &WriteBatch) {
 }
 
 /// Checks that a histogram's spans match its bucket counts, and that it is not a staleness marker.
-fn check_histogram(histogram: &Histogram) {
+fn assert_histogram_is_well_formed(histogram: &Histogram) {
     for (spans, counts) in [
         (&histogram.positive_spans, &histogram.positive_buckets),
         (&histogram.negative_spans, &histogram.negative_buckets),

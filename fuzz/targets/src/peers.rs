@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 
 use engine::EvalContext;
-use engine::distribute::{Fragment, Part, Partial, Pushdown, plan_query, run_parts};
+use engine::distribute::{Fragment, Part, Partial, Pushdown, evaluate_pushdowns, plan_query};
 use model::seam::{QueryBudget, SeriesData};
 use model::{StepGrid, TenantId};
 use promql::ParseOptions;
@@ -42,7 +42,7 @@ pub(crate) fn fuzz_shard_batch(data: &[u8]) {
 pub(crate) fn fuzz_select_series(data: &[u8]) {
     let mut part = data;
     let mut decoded = SeriesData::default();
-    while let Ok(true) = codec::series::decode_records(&mut part, false, &mut decoded) {
+    while let Ok(true) = codec::series::decode_series_records(&mut part, false, &mut decoded) {
         assert_eq!(decoded.timestamps.len(), decoded.values.len());
         assert!(decoded.starts.is_empty() || decoded.starts.len() == decoded.timestamps.len());
         assert!(decoded.histograms.iter().all(|(index, _)| (*index as usize) < decoded.timestamps.len()));
@@ -62,7 +62,7 @@ pub(crate) fn fuzz_failure_encoding(data: &[u8]) {
 /// Fuzzes the decoders of the replication layer: Raft messages and responses, commands and records
 /// of the meta group's state, the marks stored with applied entries, and membership messages.
 pub(crate) fn fuzz_raft_messages(data: &[u8]) {
-    replication::fuzz::check_messages(data);
+    replication::fuzz::assert_decodable_messages_round_trip(data);
 }
 
 /// Fuzzes the encoding of query fragments.
@@ -79,10 +79,10 @@ static EXAMPLE_PARTS: LazyLock<Vec<Vec<Part>>> = LazyLock::new(|| {
 
 fn plan_query_parts(text: &str) -> Vec<Part> {
     let expr = promql::parse(text, &ParseOptions::ALL).expect("the query is valid");
-    let grid = StepGrid::range(TIME_RANGE_MS.1 / 2, TIME_RANGE_MS.1, TIME_RANGE_MS.1 / 8);
+    let grid = StepGrid::for_range_query(TIME_RANGE_MS.1 / 2, TIME_RANGE_MS.1, TIME_RANGE_MS.1 / 8);
     let plan =
         plan_query(&expr, grid, &eval_context(), Pushdown::Everything).expect("the query can be planned");
-    plan.parts().to_vec()
+    plan.pushed_down_subexpressions().to_vec()
 }
 
 fn eval_context() -> EvalContext {
@@ -90,23 +90,23 @@ fn eval_context() -> EvalContext {
 }
 
 /// Returns the encoded partial results of the example queries, as fuzzing seeds.
-pub(crate) fn partial_result_seeds() -> Vec<Vec<u8>> {
+pub(crate) fn partial_query_result_fuzz_seeds() -> Vec<Vec<u8>> {
     let source = some_series(&mut Random::new(1));
     let run = |parts: &Vec<Part>| {
-        run_parts(parts, &source, &eval_context(), 0).expect("reading from memory succeeds").encode()
+        evaluate_pushdowns(parts, &source, &eval_context(), 0).expect("reading from memory succeeds").encode()
     };
     EXAMPLE_PARTS.iter().map(run).collect()
 }
 
 /// Returns the distributed plan parts of all example queries, from which the query fragment seed is
 /// built.
-pub(crate) fn example_query_parts() -> Vec<Part> {
+pub(crate) fn example_pushdown_subexpressions() -> Vec<Part> {
     EXAMPLE_PARTS.concat()
 }
 
 /// Returns a seed with a client's opening handshake message: {magic, version, lane, cluster id,
 /// node, name, nonce}.
-pub(crate) fn handshake_seed() -> Vec<u8> {
+pub(crate) fn handshake_fuzz_seed() -> Vec<u8> {
     let mut hello = [&b"isobarpr"[..], &rpc::WIRE_VERSION.to_be_bytes(), &[1]].concat();
     hello.extend_from_slice(&7u64.to_be_bytes());
     hello.extend_from_slice(&2u64.to_be_bytes());

@@ -37,11 +37,13 @@ pub(crate) fn fuzz_promql_eval(data: &[u8]) {
     }
 
     let Ok(expr) = parse(text, &OPTIONS) else { return };
-    let grid = StepGrid::range(TIME_RANGE_MS.1 / 2, TIME_RANGE_MS.1, TIME_RANGE_MS.1 / 8);
-    let ctx = EvalContext::for_range_query(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
+    let grid = StepGrid::for_range_query(TIME_RANGE_MS.1 / 2, TIME_RANGE_MS.1, TIME_RANGE_MS.1 / 8);
+    let ctx =
+        EvalContext::for_range_query(TenantId::anonymous(), grid.last_step_time(), QueryBudget::unlimited());
     let (source, naive) = &*SERIES;
     let Ok(result) = engine::evaluate(&expr, grid, source, &ctx) else { return };
-    let Ok(expected) = naive.evaluate_at_times(&expr, (0..grid.count).map(|step| grid.time_at(step))) else {
+    let Ok(expected) = naive.evaluate_at_times(&expr, (0..grid.count).map(|step| grid.time_at_step(step)))
+    else {
         return;
     };
 
@@ -93,7 +95,7 @@ pub(crate) fn fuzz_config(data: &[u8]) {
         return;
     }
 
-    let load = |text: &str| config::load_str(text, "f.yml", Path::new("/nowhere"), &|_| None);
+    let load = |text: &str| config::load_config_from_str(text, "f.yml", Path::new("/nowhere"), &|_| None);
     match load(text) {
         Ok(loaded) => {
             let reloaded = load(loaded.to_yaml());

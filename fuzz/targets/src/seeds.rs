@@ -67,13 +67,13 @@ fn encoded_series_seed() -> Vec<u8> {
         ..SeriesData::default()
     };
     let mut out = Vec::new();
-    codec::series::encode_record(&data, 0, &mut out);
+    codec::series::encode_series_record(&data, 0, &mut out);
     out
 }
 
 fn page_seed() -> Vec<u8> {
     let mut builder = PageBuilder::new();
-    builder.begin_page(PageMeta::in_order(LogIndex(5)));
+    builder.begin_page(PageMeta::for_in_order_samples(LogIndex(5)));
     let timestamps = [NOW, NOW + 15_000, NOW + 30_000];
     let histograms = [(1, Arc::new(example_histogram()))];
     let input = |slot, timestamps, histograms| SeriesInput {
@@ -88,7 +88,7 @@ fn page_seed() -> Vec<u8> {
     let result = builder
         .add_series(&input(3, &timestamps, &[]))
         .and_then(|()| builder.add_series(&input(9, &timestamps, &histograms)))
-        .and_then(|()| builder.finish(&mut out));
+        .and_then(|()| builder.finish_page(&mut out));
     result.expect("the series are valid");
     out.truncate(out.len() - 4);
     out
@@ -114,8 +114,8 @@ fn query_fragment_seed() -> Vec<u8> {
         is_rule: false,
         lookback_ms: 300_000,
         features: Features::default(),
-        step_count_grid: Some(StepGrid::range(0, 600_000, 60_000)),
-        parts: peers::example_query_parts(),
+        step_count_grid: Some(StepGrid::for_range_query(0, 600_000, 60_000)),
+        parts: peers::example_pushdown_subexpressions(),
         extra_label: None,
     }
     .encode()
@@ -123,7 +123,7 @@ fn query_fragment_seed() -> Vec<u8> {
 
 /// Returns a log entry without its checksum, which the fuzz target computes.
 fn log_entry_seed() -> Vec<u8> {
-    let mut entry = stored::plan_write_entry(example_batch());
+    let mut entry = stored::encode_batch_as_log_entry(example_batch());
     entry.drain(2..6);
     entry
 }
@@ -145,7 +145,7 @@ fn import_message_seeds() -> [Vec<u8>; 2] {
     formats::remote_read::write_chunked_frames(&mut frame, &[("__name__", "h")], &chunks, 0, 1 << 20);
     let header_len = model::varint::read(&frame).expect("a length").1 + 4;
 
-    let range = model::TimeRange::closed(0, 99);
+    let range = model::TimeRange::from_inclusive_bounds(0, 99);
     let request = [[10, 20, 30, 41], [10, 25, 30, 60]]
         .map(|timestamps| formats::import::Series { range, data: series(timestamps) });
     [frame.split_off(header_len), formats::import::encode(&request)]
@@ -173,13 +173,17 @@ pub fn generate_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     seeds.push(("tsdb_meta", "thanos", meta.into()));
 
     seeds.push(("page", "two_series", page_seed()));
-    seeds.push(("index", "three_series", stored::sealed_index_seed()));
+    seeds.push(("index", "three_series", stored::sealed_label_index_fuzz_seed()));
     seeds.push(("entry", "write", log_entry_seed()));
-    seeds.push(("state_transfer", "shard", stored::state_transfer_seed(example_batch())));
+    seeds.push(("state_transfer", "shard", stored::shard_snapshot_fuzz_seed(example_batch())));
     seeds.push(("log", "header_of_the_second_record", [&[0x20, 0x10, 4][..], &[0xff; 4]].concat()));
 
-    seeds.push(("shard_map", "eight_shards", topology::encoding::encode(&ShardMap::new_initial(8))));
-    seeds.push(("handshake", "hello", peers::handshake_seed()));
+    seeds.push((
+        "shard_map",
+        "eight_shards",
+        topology::encoding::encode(&ShardMap::new_with_equal_key_ranges(8)),
+    ));
+    seeds.push(("handshake", "hello", peers::handshake_fuzz_seed()));
     seeds.push(("peer_batch", "each_kind", codec::batch::encode(&example_batch())));
     seeds.push(("peer_series", "floats_and_a_histogram", encoded_series_seed()));
     seeds.push(("peer_report", "report", codec::report::encode(&Ok(ShardReport::default()))));
@@ -193,7 +197,7 @@ pub fn generate_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
 
     let mut seeds: Vec<_> =
         seeds.into_iter().map(|(target, name, bytes)| (target, name.to_owned(), bytes)).collect();
-    for (i, bytes) in peers::partial_result_seeds().into_iter().enumerate() {
+    for (i, bytes) in peers::partial_query_result_fuzz_seeds().into_iter().enumerate() {
         seeds.push(("partial", format!("of_query_{i}"), bytes));
     }
     seeds

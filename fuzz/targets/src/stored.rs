@@ -27,7 +27,7 @@ pub(crate) fn fuzz_page(data: &[u8]) {
     let mut series = SeriesData::default();
     let entries: Vec<_> = page.iter_series().collect();
     for (i, entry) in entries.iter().enumerate() {
-        assert_eq!(page.position_of_slot(entry.slot), Some(i));
+        assert_eq!(page.series_position_of_slot(entry.slot), Some(i));
         series.clear();
         if page.read_series(i, TimeRange::ALL, &mut scratch, &mut series).is_ok() {
             assert!(series.timestamps.len() <= entry.rows);
@@ -38,7 +38,7 @@ pub(crate) fn fuzz_page(data: &[u8]) {
 
 /// Fuzzes the sealed index. The input is an index block, whose length and checksum are corrected
 /// first.
-pub(crate) fn fuzz_sealed_index(data: &[u8]) {
+pub(crate) fn fuzz_sealed_label_index(data: &[u8]) {
     let mut bytes = data.to_vec();
     if bytes.len() >= 12 {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
@@ -48,12 +48,12 @@ pub(crate) fn fuzz_sealed_index(data: &[u8]) {
     }
 
     let Ok(index) = SealedIndex::open(bytes) else { return };
-    let _ = index.find_terms_with_series(Terms::Names, None, &|_| true);
-    let _ = index.find_terms_with_series(Terms::ValuesOf("job"), None, &|_| true);
-    let _ = index.series_with_term(Terms::Names, "job");
+    let _ = index.find_label_names_or_values(Terms::Names, None, &|_| true);
+    let _ = index.find_label_names_or_values(Terms::ValuesOf("job"), None, &|_| true);
+    let _ = index.series_with_label_name_or_value(Terms::Names, "job");
     for matcher in [Matcher::equal("job", "a"), Matcher::equal("job", "")] {
         if let Ok(found) = index.select_series(&[matcher]) {
-            let _ = index.find_terms_with_series(Terms::Names, Some(&found), &|_| true);
+            let _ = index.find_label_names_or_values(Terms::Names, Some(&found), &|_| true);
         }
     }
 
@@ -71,31 +71,31 @@ fn count_visited_series(counter: &mut u64) -> bool {
 }
 
 /// Returns a sealed label index of a few series, as a fuzzing seed.
-pub(crate) fn sealed_index_seed() -> Vec<u8> {
+pub(crate) fn sealed_label_index_fuzz_seed() -> Vec<u8> {
     let mut index = MemIndex::new();
     for (ordinal, job) in (0..).zip(["a", "a", "b"]) {
         let labels = Labels::from_pairs([("__name__", "up"), ("job", job)]).expect("a label set");
         index.insert(ordinal, &labels);
     }
     let mut out = Vec::new();
-    index.seal_into(&mut out).expect("writing to memory succeeds");
+    index.serialize_index_into(&mut out).expect("writing to memory succeeds");
     out
 }
 
 /// Returns the encoded log entry that writes `batch` to an empty shard, from which a fuzzing seed
 /// is built.
-pub(crate) fn plan_write_entry(batch: ShardBatch) -> Vec<u8> {
+pub(crate) fn encode_batch_as_log_entry(batch: ShardBatch) -> Vec<u8> {
     let shard = empty_shard();
     shard.begin_term(1);
-    shard.plan_entry(&[Arc::new(batch)], 1_700_000_000_000).entry
+    shard.plan_raft_write_entry(&[Arc::new(batch)], 1_700_000_000_000).entry
 }
 
 /// Returns a fuzzing seed with the exported state of a shard that holds `batch`, in the input
 /// format of `fuzz_state_transfer`.
-pub(crate) fn state_transfer_seed(batch: ShardBatch) -> Vec<u8> {
+pub(crate) fn shard_snapshot_fuzz_seed(batch: ShardBatch) -> Vec<u8> {
     let shard = empty_shard();
     shard.begin_term(1);
-    let plan = shard.plan_entry(&[Arc::new(batch)], 1_700_000_000_000);
+    let plan = shard.plan_raft_write_entry(&[Arc::new(batch)], 1_700_000_000_000);
     shard.apply_entry(LogIndex(1), &plan.entry, b"mark").expect("a planned entry applies");
 
     let mut out = Vec::new();
@@ -167,7 +167,7 @@ pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
     }
     log.close().expect("writing to memory succeeds");
 
-    let files = files.after_kill();
+    let files = files.simulate_process_kill();
     let name =
         files.list_names().expect("listing in-memory files succeeds").into_iter().max().unwrap_or_default();
     files.corrupt_file(&name, |bytes| {
@@ -226,14 +226,14 @@ pub(crate) fn fuzz_state_transfer(data: &[u8]) {
             .extend_from_slice(&crc32c::crc32c_append(crc32c::crc32c(&[*version]), body).to_le_bytes());
         with_checksum.extend_from_slice(body);
 
-        match incoming.receive_piece(&with_checksum) {
+        match incoming.receive_snapshot_piece(&with_checksum) {
             Ok(is_complete) => assert_eq!(is_complete, incoming.is_complete()),
             Err(_) => break,
         }
         accepted += 1;
     }
 
-    assert!(incoming.staged_hashes().len() <= accepted);
+    assert!(incoming.hashes_of_received_snapshot_data().len() <= accepted);
     if incoming.is_complete() {
         let reopened =
             IncomingState::open(&dir.path().join("in"), subject).expect("the received state reopens");

@@ -3,7 +3,10 @@
 
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::{Labels, LabelsBuilder, number, time};
-use promql::{ParseOptions, Style, parse, parse_metric, parse_selector, parse_series, prettify, print_with};
+use promql::{
+    ParseOptions, Style, format_expr_with_style, parse, parse_metric, parse_selector,
+    parse_series_description, prettify,
+};
 
 pub(crate) const OPTIONS: ParseOptions = ParseOptions::ALL;
 
@@ -11,12 +14,14 @@ pub(crate) const OPTIONS: ParseOptions = ParseOptions::ALL;
 pub(crate) fn fuzz_promql(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let Ok(expr) = parse(text, &OPTIONS) else { return };
-    let canonical = print_with(&expr, Style::default());
+    let canonical = format_expr_with_style(&expr, Style::default());
     for printed in [&canonical, &prettify(&expr)] {
         // Printing may add parentheses and quotes, so the printed query may exceed the parser's
         // limits.
         match parse(printed, &OPTIONS) {
-            Ok(reparsed) => assert_eq!(print_with(&reparsed, Style::default()), canonical, "{text:?}"),
+            Ok(reparsed) => {
+                assert_eq!(format_expr_with_style(&reparsed, Style::default()), canonical, "{text:?}")
+            }
             Err(errors) => assert!(errors.to_string().contains("limit"), "{text:?} → {printed:?}: {errors}"),
         }
     }
@@ -37,13 +42,13 @@ pub(crate) fn fuzz_selector(data: &[u8]) {
     }
 
     if let Ok(labels) = parse_metric(text, &OPTIONS) {
-        assert_eq!(Labels::from_canonical(labels.as_bytes()).as_ref(), Ok(&labels));
+        assert_eq!(Labels::from_canonical_bytes(labels.as_bytes()).as_ref(), Ok(&labels));
     }
 
     // Skip the repeat notation (`x`) of series descriptions, which can expand to a huge number of
     // samples.
     if !text.contains('x') {
-        let _ = parse_series(text, &OPTIONS);
+        let _ = parse_series_description(text, &OPTIONS);
     }
 }
 
@@ -56,11 +61,11 @@ pub(crate) fn fuzz_regex(data: &[u8]) {
     for text in [text, "", pattern] {
         let is_match = regex.is_match(text);
         assert_eq!(is_match, regex.captures(text).is_some(), "{pattern:?} {text:?}");
-        if let Some(set) = regex.set_matches() {
+        if let Some(set) = regex.matching_literal_set() {
             assert_eq!(is_match, set.iter().any(|candidate| candidate == text), "{pattern:?} {text:?}");
         }
         assert!(!is_match || text.starts_with(regex.literal_prefix()), "{pattern:?} {text:?}");
-        assert!(is_match || !regex.matches_all(), "{pattern:?} {text:?}");
+        assert!(is_match || !regex.matches_any_string(), "{pattern:?} {text:?}");
     }
 }
 
@@ -142,7 +147,7 @@ pub(crate) fn fuzz_relabel(data: &[u8]) {
         }
 
         let Ok(before) = builder.build() else { continue };
-        let kept = rule.apply(&mut builder);
+        let kept = rule.apply_to_labels(&mut builder);
         if matches!(rule.config().action, Action::Keep | Action::Drop | Action::KeepEqual | Action::DropEqual)
         {
             assert_eq!(
@@ -154,7 +159,7 @@ pub(crate) fn fuzz_relabel(data: &[u8]) {
             assert!(kept, "a rewriting action keeps the series");
         }
         if let Ok(labels) = builder.build() {
-            assert_eq!(Labels::from_canonical(labels.as_bytes()).as_ref(), Ok(&labels));
+            assert_eq!(Labels::from_canonical_bytes(labels.as_bytes()).as_ref(), Ok(&labels));
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use fuzz_targets::{Target, find, seeds, targets};
+use fuzz_targets::{Target, find, generate_seeds, targets};
 use peak_alloc::PeakAlloc;
 
 #[global_allocator]
@@ -119,8 +119,8 @@ fn fuzz_corpora_and_their_mutations_run_within_memory_limits() {
         let files = load_corpus(target.name);
         assert!(!files.is_empty(), "{} has a corpus", target.name);
 
-        // Run the target once first, so that lazily initialized state does not count towards an
-        // input's memory limit.
+        // Run the fuzz target once first, so that lazily initialized state does not count towards
+        // an input's memory limit.
         (target.run)(&files[0].1);
 
         for (name, input) in &files {

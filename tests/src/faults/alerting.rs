@@ -1,5 +1,5 @@
-//! F13: nodes are killed or frozen at each step from a rule to its notification, and receivers misbehave.
-//! With F10: the notifying node has a wrong clock.
+//! Alerting faults: nodes are killed or frozen at each step from a rule to its notification,
+//! receivers misbehave, and the notifying node has a wrong clock.
 //!
 //! Steps are detected in the debug log of the process, and are stretched by a slow network between the nodes:
 //! a fault injected at the line that begins a step falls within that step.
@@ -25,7 +25,7 @@ const WRONG_CLOCK_MS: u64 = 12_000;
 /// A step of the evaluation of a rule group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// The node has claimed the evaluation and is evaluating the rules.
+    /// The node has claimed the rule group's evaluation for itself and is evaluating the rules.
     Evaluate,
     /// The rule results are being stored, and the alerts passed to the node that sends
     /// notifications.
@@ -72,21 +72,21 @@ fn wait_for_log_line(
 /// Applies `inject` to a node that is at `step` of an evaluation, and waits until another node
 /// resumes that evaluation. Returns false if the signal arrived only after the evaluation had
 /// finished.
-fn interrupt_evaluation(
+fn inject_fault_during_rule_evaluation(
     s: &mut Scenario,
     step: Step,
     inject: impl Fn(&mut Scenario, usize) -> Result<()>,
 ) -> Result<bool> {
     let (delay, jitter) = STEP_DELAY_AND_JITTER;
-    s.cluster.proxy.set_baseline(&LinkCondition::with_delay(delay, jitter));
+    s.cluster.proxy.set_baseline_link_faults(&LinkCondition::with_delay(delay, jitter));
     run_load_for(s, 1_000, 2_000);
 
-    let positions = s.cluster.log_positions();
+    let positions = s.cluster.log_line_counts();
     let step_line = wait_for_log_line(s, &positions, RECOVERY_TIMEOUT, step.log_message(), |line| {
         line.contains(step.log_message())
     });
     let injected = step_line.and_then(|(node, line)| inject(s, node).map(|()| line));
-    s.cluster.proxy.set_baseline(&LinkCondition::default());
+    s.cluster.proxy.set_baseline_link_faults(&LinkCondition::default());
     let step_line = injected?;
 
     let group = log_field(&step_line, "group")?;
@@ -104,8 +104,8 @@ fn interrupt_evaluation(
     )?;
     let resumed_time: i64 = log_field(&takeover_line, "slot")?.parse()?;
 
-    // The node may have recorded the evaluation as complete before the fault hit, so that the next
-    // owner starts with a later one.
+    // The node may have recorded the evaluation as complete before the fault hit, so that the node
+    // that takes over the rule group starts at a later evaluation time.
     let was_recorded = step == Step::RecordCompletion && resumed_time > eval_time;
     let finished = format!("{} group={group} slot={eval_time}", Step::RecordCompletion.log_message());
     if !was_recorded && resumed_time > eval_time && s.cluster.all_node_logs().contains(&finished) {
@@ -120,7 +120,7 @@ fn interrupt_evaluation(
 
 /// Repeats a fault injection until it interrupts the intended evaluation step, which a signal can
 /// miss on a busy machine. Any error ends the test.
-fn retry_until_step_is_interrupted(mut inject: impl FnMut() -> Result<bool>) -> Result<u64> {
+fn retry_until_fault_interrupts_evaluation(mut inject: impl FnMut() -> Result<bool>) -> Result<u64> {
     for _ in 0..5 {
         if inject()? {
             return Ok(1);
@@ -131,8 +131,8 @@ fn retry_until_step_is_interrupted(mut inject: impl FnMut() -> Result<bool>) -> 
 
 /// Kills a node at `step` of an evaluation, which another node must then complete.
 pub(super) fn kill_evaluating_node(s: &mut Scenario, step: Step) -> Result<u64> {
-    retry_until_step_is_interrupted(|| {
-        let is_hit = interrupt_evaluation(s, step, |s, node| s.cluster.kill_node(node))?;
+    retry_until_fault_interrupts_evaluation(|| {
+        let is_hit = inject_fault_during_rule_evaluation(s, step, |s, node| s.cluster.kill_node(node))?;
         wait_for_load_progress(s)?;
         s.cluster.restart_stopped_nodes()?;
         Ok(is_hit)
@@ -142,8 +142,8 @@ pub(super) fn kill_evaluating_node(s: &mut Scenario, step: Step) -> Result<u64> 
 /// Freezes a node that is about to store rule results, and resumes it some time after another node
 /// has taken over.
 pub(super) fn freeze_evaluating_node(s: &mut Scenario) -> Result<u64> {
-    retry_until_step_is_interrupted(|| {
-        let is_hit = interrupt_evaluation(s, Step::Store, |s, index| {
+    retry_until_fault_interrupts_evaluation(|| {
+        let is_hit = inject_fault_during_rule_evaluation(s, Step::Store, |s, index| {
             s.cluster.running_node(index)?.send_signal("STOP")
         });
         if is_hit.is_ok() {
@@ -164,7 +164,7 @@ pub(super) fn alert_receivers(s: &Scenario) -> Result<Receivers> {
 
 /// Waits until a node that satisfies `is_candidate` reports that it sends the notifications, and
 /// returns its index.
-pub(super) fn find_notifier(s: &Scenario, is_candidate: impl Fn(usize) -> bool) -> Result<usize> {
+pub(super) fn wait_for_notifying_node(s: &Scenario, is_candidate: impl Fn(usize) -> bool) -> Result<usize> {
     let mut found = None;
     run_load_until(s, "a node sends the notifications", |s| {
         for node in s.cluster.running_node_indexes().into_iter().filter(|node| is_candidate(*node)) {
@@ -216,18 +216,18 @@ fn idempotency_key(message: &Received) -> String {
 /// Kills the notifying node while it waits for a receiver's response: before the response is sent
 /// or, with `after_response`, while it is in flight. Another node must repeat the notification with
 /// the same idempotency key.
-pub(super) fn kill_notifier(s: &mut Scenario, after_response: bool) -> Result<u64> {
+pub(super) fn kill_notifying_node(s: &mut Scenario, after_response: bool) -> Result<u64> {
     let receiver = alert_receivers(s)?;
     let before = receiver.notifications_at(PATH).len();
-    receiver.set_behavior(PATH, ReceiverBehavior::Held);
+    receiver.set_mock_receiver_behavior(PATH, ReceiverBehavior::Held);
 
     let held = wait_for_notifications(s, before, 1, "a notification arrives", |_| true);
     let interrupted_key = held.and_then(|held| {
-        let node = find_notifier(s, |_| true)?;
+        let node = wait_for_notifying_node(s, |_| true)?;
         let from = s.clock.now_ms();
         if after_response {
             s.cluster.running_node(node)?.send_signal("STOP")?;
-            receiver.set_behavior(PATH, ReceiverBehavior::Status(200));
+            receiver.set_mock_receiver_behavior(PATH, ReceiverBehavior::Status(200));
             wait_for_notifications(s, before, 1, "the response is in flight", |message| {
                 message.status == 200
             })?;
@@ -239,7 +239,7 @@ pub(super) fn kill_notifier(s: &mut Scenario, after_response: bool) -> Result<u6
         Ok(idempotency_key(&held[0]))
     });
 
-    receiver.set_behavior(PATH, ReceiverBehavior::Status(200));
+    receiver.set_mock_receiver_behavior(PATH, ReceiverBehavior::Status(200));
     let interrupted_key = interrupted_key?;
 
     wait_for_notifications(s, before, 2, "the notification is repeated", |message| {
@@ -252,22 +252,22 @@ pub(super) fn kill_notifier(s: &mut Scenario, after_response: bool) -> Result<u6
 
 /// Freezes the notifying node while it waits for a receiver's response, and resumes it after
 /// another node has taken over.
-pub(super) fn freeze_notifier(s: &mut Scenario) -> Result<u64> {
+pub(super) fn freeze_notifying_node(s: &mut Scenario) -> Result<u64> {
     let receiver = alert_receivers(s)?;
     let before = receiver.notifications_at(PATH).len();
-    receiver.set_behavior(PATH, ReceiverBehavior::Held);
+    receiver.set_mock_receiver_behavior(PATH, ReceiverBehavior::Held);
 
     let held = wait_for_notifications(s, before, 1, "a notification arrives", |_| true);
     let frozen = held.and_then(|_| {
-        let node = find_notifier(s, |_| true)?;
+        let node = wait_for_notifying_node(s, |_| true)?;
         let from = s.clock.now_ms();
         s.cluster.running_node(node)?.send_signal("STOP")?;
         Ok((node, from))
     });
-    receiver.set_behavior(PATH, ReceiverBehavior::Status(200));
+    receiver.set_mock_receiver_behavior(PATH, ReceiverBehavior::Status(200));
     let (node, from) = frozen?;
 
-    let successor = find_notifier(s, |other| other != node);
+    let successor = wait_for_notifying_node(s, |other| other != node);
     if successor.is_ok() {
         run_load_for(s, 3_000, 3_000);
     }
@@ -284,8 +284,8 @@ pub(super) fn freeze_notifier(s: &mut Scenario) -> Result<u64> {
 }
 
 /// Sets the clock of the notifying node an hour ahead, then an hour behind.
-pub(super) fn skew_notifier_clock(s: &mut Scenario) -> Result<u64> {
-    let node = find_notifier(s, |_| true)?;
+pub(super) fn skew_notifying_node_clock(s: &mut Scenario) -> Result<u64> {
+    let node = wait_for_notifying_node(s, |_| true)?;
     for fault in [Fault::ClockAhead, Fault::ClockBehind] {
         clocks::skew_clock_for(s, fault, node, WRONG_CLOCK_MS)?;
     }
@@ -294,14 +294,14 @@ pub(super) fn skew_notifier_clock(s: &mut Scenario) -> Result<u64> {
 
 /// Makes the receiver respond with `behavior` for a while, and checks that rejected notifications
 /// are retried. Returns the number of affected notifications.
-pub(super) fn degrade_receiver(s: &mut Scenario, behavior: ReceiverBehavior) -> Result<u64> {
+pub(super) fn inject_alert_receiver_fault(s: &mut Scenario, behavior: ReceiverBehavior) -> Result<u64> {
     let receiver = alert_receivers(s)?;
     let before = receiver.notifications_at(PATH).len();
-    receiver.set_behavior(PATH, behavior);
+    receiver.set_mock_receiver_behavior(PATH, behavior);
     let affected = wait_for_notifications(s, before, 3, "notifications get the faulty response", |message| {
         message.status != 0
     });
-    receiver.set_behavior(PATH, ReceiverBehavior::Status(200));
+    receiver.set_mock_receiver_behavior(PATH, ReceiverBehavior::Status(200));
     let affected = affected?;
 
     if let ReceiverBehavior::Busy(seconds) = behavior {

@@ -1,12 +1,12 @@
-//! F16: one request deletes tens of thousands of stale series of one target. Concurrent writes to
-//! the same shard are barely delayed.
+//! Fault scenario: one request deletes tens of thousands of stale series of one target. Concurrent
+//! writes to the same shard are barely delayed.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 
-use super::oversized::query_count;
+use super::oversized::run_count_query;
 use super::wait_for_load_progress;
 use crate::oracle::encode_write_request;
 use crate::scenario::{RECOVERY_TIMEOUT, Scenario, all_shards, find_instance_in_shard};
@@ -26,8 +26,8 @@ const STALE_NAN: u64 = 0x7ff0_0000_0000_0002;
 pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
     let now = s.clock.now_ms();
     let run = now.to_string();
-    // Give the series the same target labels as the probe writer's, so that both write to the same
-    // shard.
+    // Give the series the same target labels as the writes that measure the latency, so that both
+    // go to the same shard.
     let shard = all_shards()[0];
     let instance = find_instance_in_shard(shard)?;
     let address = s.cluster.addresses[0].clone();
@@ -62,7 +62,7 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
     let selector = format!("doomed{{run=\"{run}\"}}");
     let query_time_seconds = (now - 45_000) as f64 / 1_000.0;
     let count_query = format!("count({selector} @ {query_time_seconds})");
-    let found = query_count(s, 0, &count_query)?;
+    let found = run_count_query(s, 0, &count_query)?;
     ensure!(found == SERIES, "{found} of {SERIES} series exist before the deletion");
 
     let mut probe = s.new_probe_writer(Some(shard))?;
@@ -89,12 +89,12 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
     let (status, text) = deleted.context("deleting many series")?;
     ensure!(status == 204, "deleting many series: {status} {}", String::from_utf8_lossy(&text));
     ensure!(
-        max_latency < s.cluster.latency_bound(MAX_WRITE_LATENCY),
+        max_latency < s.cluster.timeout_for_latency_limit(MAX_WRITE_LATENCY),
         "I11: a write took {max_latency:?} while {SERIES} series were deleted"
     );
 
     for node in 0..s.cluster.len() {
-        let remaining = query_count(s, node, &count_query)?;
+        let remaining = run_count_query(s, node, &count_query)?;
         ensure!(remaining == 0, "node {node} shows {remaining} deleted series");
     }
     wait_for_load_progress(s)?;

@@ -1,14 +1,15 @@
-//! F2, F6, F7: full disks, power loss, and I/O errors in fsync, reads, renames or all writes.
+//! Disk fault scenarios: full disks, power loss, and I/O errors in fsync, reads, renames or all
+//! writes.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::Client;
 
-use super::{read_metric, run_load_for, run_load_until, wait_for_injections, wait_for_load_progress};
+use super::{read_metric, run_load_for, run_load_until, wait_for_injected_syscalls, wait_for_load_progress};
 use crate::node::LaunchOptions;
 use crate::scenario::{Scenario, all_shards};
-use crate::trace::{SyscallInjector, count_injected_calls};
+use crate::trace::{SyscallInjector, count_faults_in_strace_output};
 
 /// The time within which writes must resume when a leader's disk is full: 3 s for the leadership
 /// transfer, plus a margin for busy machines.
@@ -16,11 +17,16 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Fills the disks of `nodes`, which include a leader. The other nodes must take over and writes
 /// must continue. Once there is space again, leadership must be rebalanced.
-pub(super) fn fill_some_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
+pub(super) fn fill_disks_and_check_leader_handover(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
     fill_disks_and_wait(s, nodes)?;
     let handover_result = s
         .load
-        .wait_for_progress(&s.load.progress_snapshot(), 1, 1, s.cluster.latency_bound(HANDOVER_TIMEOUT))
+        .wait_for_progress(
+            &s.load.progress_snapshot(),
+            1,
+            1,
+            s.cluster.timeout_for_latency_limit(HANDOVER_TIMEOUT),
+        )
         .and_then(|()| {
             run_load_until(s, "nodes with full disks lead no shard", |s| {
                 let led_shards = nodes.iter().map(|node| read_metric(s, *node, "isobar_replication_leaders"));
@@ -71,7 +77,7 @@ pub(super) fn fill_all_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
 fn fill_disks_and_wait(s: &mut Scenario, nodes: &[usize]) -> Result<()> {
     let filled: u64 = nodes
         .iter()
-        .map(|node| s.cluster.disks[*node].fill_completely())
+        .map(|node| s.cluster.disks[*node].fill_disk_completely())
         .collect::<Result<Vec<_>>>()?
         .iter()
         .sum();
@@ -90,22 +96,23 @@ fn fill_disks_and_wait(s: &mut Scenario, nodes: &[usize]) -> Result<()> {
 /// Makes a node's fsyncs fail: all of them (`"fdatasync:error=EIO"`) or only the first. The node
 /// must acknowledge nothing more, the others must continue, and a restart must repair it.
 pub(super) fn fail_fsyncs(s: &mut Scenario, node: usize, injection_spec: &str) -> Result<u64> {
-    let injector = SyscallInjector::attach_to_process(s.cluster.running_node(node)?.pid(), injection_spec)?;
-    wait_for_injections(s, &injector, 1)?;
+    let injector =
+        SyscallInjector::attach_strace_to_process(s.cluster.running_node(node)?.pid(), injection_spec)?;
+    wait_for_injected_syscalls(s, &injector, 1)?;
     let outcome = wait_for_load_progress(s);
-    let injected = injector.injected_calls()?;
+    let injected = injector.injected_fault_count()?;
     drop(injector);
     outcome?;
 
-    check_wal_failed(s, node)?;
+    check_node_reports_wal_failure(s, node)?;
     s.cluster.kill_node(node)?;
     s.cluster.restart_stopped_nodes()?;
     Ok(injected as u64)
 }
 
 /// Checks that a node reports the permanent failure of its WAL, and that the other nodes still
-/// serve writes sent through it (I16).
-fn check_wal_failed(s: &mut Scenario, node: usize) -> Result<()> {
+/// serve writes sent through it.
+fn check_node_reports_wal_failure(s: &mut Scenario, node: usize) -> Result<()> {
     run_load_until(s, "I16: the WAL failure is permanent", |s| {
         Ok(read_metric(s, node, "isobar_log_failed")? == 1)
     })?;
@@ -128,7 +135,7 @@ pub(super) fn make_disk_read_only(s: &mut Scenario, node: usize) -> Result<u64> 
     run_load_for(s, 0, 300);
     s.cluster.disks.get(node).context("the node has no disk of its own")?.force_read_only()?;
     wait_for_load_progress(s)?;
-    check_wal_failed(s, node)?;
+    check_node_reports_wal_failure(s, node)?;
 
     s.cluster.kill_node(node)?;
     s.cluster.disks[node].remount()?;
@@ -141,7 +148,7 @@ pub(super) fn make_disk_read_only(s: &mut Scenario, node: usize) -> Result<u64> 
 /// that it cannot read, and the others must continue.
 pub(super) fn fail_reads(s: &mut Scenario, node: usize) -> Result<u64> {
     let injector =
-        SyscallInjector::attach_to_process(s.cluster.running_node(node)?.pid(), "pread64:error=EIO")?;
+        SyscallInjector::attach_strace_to_process(s.cluster.running_node(node)?.pid(), "pread64:error=EIO")?;
     let address = s.cluster.running_node(node)?.address.clone();
 
     // Data in memory needs no reads, so trigger a compaction of the data on disk.
@@ -154,11 +161,11 @@ pub(super) fn fail_reads(s: &mut Scenario, node: usize) -> Result<u64> {
         );
         // Ignore the response status: the compaction may fail, because its reads do.
         cleaned.map(|_| ())?;
-        Ok(injector.injected_calls()? > 0)
+        Ok(injector.injected_fault_count()? > 0)
     });
 
     let outcome = read_failed.and_then(|()| wait_for_load_progress(s));
-    let injected = injector.injected_calls()?;
+    let injected = injector.injected_fault_count()?;
     drop(injector);
     outcome?;
 
@@ -208,7 +215,7 @@ pub(super) fn fail_renames(s: &mut Scenario, node: usize) -> Result<u64> {
         }
     }
 
-    let injected = count_injected_calls(&trace)?;
+    let injected = count_faults_in_strace_output(&trace)?;
     ensure!(injected > 0, "no rename failed");
     s.cluster.restart_stopped_nodes()?;
     wait_for_load_progress(s)?;

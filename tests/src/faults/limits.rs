@@ -1,4 +1,4 @@
-//! F17: memory and CPU shortage, enforced by control groups.
+//! Faults that cause a shortage of memory or CPU, enforced by control groups.
 
 use std::time::Duration;
 

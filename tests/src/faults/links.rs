@@ -1,5 +1,5 @@
-//! F4, F5: faults that the proxy injects into peer and client links: partitions, single broken
-//! links, delays and resets.
+//! Network fault scenarios, which a proxy injects into peer and client links: partitions, single
+//! broken links, delays and resets.
 
 use std::time::Duration;
 
@@ -11,18 +11,18 @@ use crate::scenario::{Scenario, all_shards};
 
 pub(super) fn partition_node(s: &mut Scenario, node: usize, links: &[(LinkEnd, LinkEnd)]) -> Result<u64> {
     let both_ways = links.len() == s.cluster.peer_links(node).len();
-    let held_before = s.cluster.proxy.total_counters().held_bytes;
+    let held_before = s.cluster.proxy.total_traffic_counters().held_bytes;
     run_load_for(s, 0, 300);
 
     for (from, to) in links {
-        s.cluster.proxy.set_condition(*from, *to, LinkCondition::fully_blocked());
+        s.cluster.proxy.set_link_faults(*from, *to, LinkCondition::fully_blocked());
     }
     wait_for_load_progress(s)?;
     if both_ways {
         check_write_rejected(s, node)?;
     }
 
-    let held = s.cluster.proxy.total_counters().held_bytes - held_before;
+    let held = s.cluster.proxy.total_traffic_counters().held_bytes - held_before;
     s.cluster.proxy.heal_links();
     wait_for_load_progress(s)?;
     ensure!(held > 0, "the partition affected no traffic");
@@ -34,11 +34,11 @@ pub(super) fn partition_node(s: &mut Scenario, node: usize, links: &[(LinkEnd, L
 pub(super) fn break_link(s: &mut Scenario, first: usize, second: usize) -> Result<u64> {
     let forward = (LinkEnd::Node(first), LinkEnd::Node(second));
     let backward = (LinkEnd::Node(second), LinkEnd::Node(first));
-    let held_before = s.cluster.proxy.total_counters().held_bytes;
+    let held_before = s.cluster.proxy.total_traffic_counters().held_bytes;
 
     for broken in [&[forward, backward][..], &[forward], &[backward]] {
         for (from, to) in broken {
-            s.cluster.proxy.set_condition(*from, *to, LinkCondition::fully_blocked());
+            s.cluster.proxy.set_link_faults(*from, *to, LinkCondition::fully_blocked());
         }
 
         let deadline = s.clock.monotonic_time() + RESUME_TIMEOUT;
@@ -64,24 +64,24 @@ pub(super) fn break_link(s: &mut Scenario, first: usize, second: usize) -> Resul
         wait_for_load_progress(s)?;
     }
 
-    let held = s.cluster.proxy.total_counters().held_bytes - held_before;
+    let held = s.cluster.proxy.total_traffic_counters().held_bytes - held_before;
     ensure!(held > 0, "the broken link affected no traffic");
     Ok(held)
 }
 
 pub(super) fn isolate_random_nodes(s: &mut Scenario) -> Result<u64> {
-    let held_before = s.cluster.proxy.total_counters().held_bytes;
+    let held_before = s.cluster.proxy.total_traffic_counters().held_bytes;
     for _ in 0..4 {
-        let node = s.random.next_below(s.cluster.len());
+        let node = s.random.next_random_below(s.cluster.len());
         for (from, to) in s.cluster.peer_links(node) {
-            s.cluster.proxy.set_condition(from, to, LinkCondition::fully_blocked());
+            s.cluster.proxy.set_link_faults(from, to, LinkCondition::fully_blocked());
         }
         run_load_for(s, 1_000, 1_500);
         s.cluster.proxy.heal_links();
         run_load_for(s, 100, 500);
     }
 
-    let held = s.cluster.proxy.total_counters().held_bytes - held_before;
+    let held = s.cluster.proxy.total_traffic_counters().held_bytes - held_before;
     ensure!(held > 0, "the partitions affected no traffic");
     wait_for_load_progress(s)?;
     Ok(held)
@@ -89,15 +89,15 @@ pub(super) fn isolate_random_nodes(s: &mut Scenario) -> Result<u64> {
 
 /// Checks that writes continue while `links` are in `condition`. Returns the increase of the proxy
 /// counter that `counter` selects.
-pub(super) fn degrade_links(
+pub(super) fn degrade_network_links(
     s: &mut Scenario,
     links: &[(LinkEnd, LinkEnd)],
     condition: &LinkCondition,
     counter: fn(&Counters) -> u64,
 ) -> Result<u64> {
-    let before = counter(&s.cluster.proxy.total_counters());
+    let before = counter(&s.cluster.proxy.total_traffic_counters());
     for (from, to) in links {
-        s.cluster.proxy.set_condition(*from, *to, condition.clone());
+        s.cluster.proxy.set_link_faults(*from, *to, condition.clone());
     }
 
     // Wait for progress twice, because the first acknowledged writes may have been sent before the
@@ -105,23 +105,23 @@ pub(super) fn degrade_links(
     wait_for_load_progress(s)?;
     wait_for_load_progress(s)?;
 
-    let affected = counter(&s.cluster.proxy.total_counters()) - before;
+    let affected = counter(&s.cluster.proxy.total_traffic_counters()) - before;
     s.cluster.proxy.heal_links();
     ensure!(affected > 0, "no traffic was affected by {condition:?}");
     Ok(affected)
 }
 
 pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
-    let before = s.cluster.proxy.total_counters();
+    let before = s.cluster.proxy.total_traffic_counters();
     let count = s.cluster.len();
     for turn in 0..12 {
-        let from = s.random.next_below(count);
-        let to = (from + 1 + s.random.next_below(count - 1)) % count;
+        let from = s.random.next_random_below(count);
+        let to = (from + 1 + s.random.next_random_below(count - 1)) % count;
         if turn % 2 == 0 {
             s.cluster.proxy.reset_connections(LinkEnd::Node(from), LinkEnd::Node(to));
         } else {
-            let bytes = s.random.next_below(30_000) as u64;
-            s.cluster.proxy.cut_after_bytes(LinkEnd::Node(from), LinkEnd::Node(to), bytes);
+            let bytes = s.random.next_random_below(30_000) as u64;
+            s.cluster.proxy.reset_connection_after_bytes(LinkEnd::Node(from), LinkEnd::Node(to), bytes);
         }
         run_load_for(s, 100, 200);
     }
@@ -129,7 +129,7 @@ pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
     wait_for_load_progress(s)?;
     s.cluster.proxy.heal_links();
 
-    let after = s.cluster.proxy.total_counters();
+    let after = s.cluster.proxy.total_traffic_counters();
     let resets = after.resets - before.resets;
     let cuts = after.cuts - before.cuts;
     ensure!(resets > 0 && cuts > 0, "{resets} connections were reset, {cuts} cut in the middle");
@@ -137,22 +137,27 @@ pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
 }
 
 pub(super) fn cut_client_connections(s: &mut Scenario) -> Result<u64> {
-    let before = s.cluster.proxy.total_counters().cuts;
+    let before = s.cluster.proxy.total_traffic_counters().cuts;
     for turn in 0..20 {
-        // A request has about 200 bytes of headers and 1,500 bytes of body; responses are short.
+        // The byte counts at which connections are cut suit the traffic: a request has about 200
+        // bytes of headers and 1,500 bytes of body, and responses are short.
         let from = LinkEnd::Client;
         let to = LinkEnd::Node(turn % s.cluster.len());
         if s.random.chance_one_in(4) {
-            s.cluster.proxy.cut_after_bytes(to, from, s.random.next_below(400) as u64);
+            s.cluster.proxy.reset_connection_after_bytes(to, from, s.random.next_random_below(400) as u64);
         } else {
-            s.cluster.proxy.cut_after_bytes(from, to, 250 + s.random.next_below(4_000) as u64);
+            s.cluster.proxy.reset_connection_after_bytes(
+                from,
+                to,
+                250 + s.random.next_random_below(4_000) as u64,
+            );
         }
         run_load_for(s, 50, 100);
     }
 
     s.cluster.proxy.heal_links();
     wait_for_load_progress(s)?;
-    let cuts = s.cluster.proxy.total_counters().cuts - before;
+    let cuts = s.cluster.proxy.total_traffic_counters().cuts - before;
     ensure!(cuts > 0, "no connection of a client was cut");
     Ok(cuts)
 }

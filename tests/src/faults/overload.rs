@@ -1,6 +1,6 @@
-//! F15: ten times the writes or queries, slow or idle clients, and storms of new connections. The
-//! regular load continues meanwhile; excess requests are rejected immediately with `Retry-After`;
-//! no node exits or grows without bound (I25, I11).
+//! Overload faults: ten times the writes or queries, slow or idle clients, and storms of new
+//! connections. The regular load continues meanwhile; excess requests are rejected immediately with
+//! `Retry-After`; no node exits or grows without bound.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -51,7 +51,7 @@ fn run_concurrent_clients(
 ) -> Result<StormCounts> {
     let counts = StormCounts::default();
     let should_stop = AtomicBool::new(false);
-    let bound = s.cluster.latency_bound(REJECTION_TIMEOUT);
+    let bound = s.cluster.timeout_for_latency_limit(REJECTION_TIMEOUT);
     let addresses: Vec<String> = (0..s.cluster.len())
         .map(|node| Ok(s.cluster.running_node(node)?.address.clone()))
         .collect::<Result<_>>()?;

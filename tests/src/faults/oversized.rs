@@ -1,6 +1,6 @@
-//! F16: a scrape and a write request whose samples fit neither into one Raft log entry nor into one
-//! message between nodes. Every node must return them completely, and the load on the same shards
-//! must continue.
+//! A fault scenario with a scrape and a write request whose samples fit neither into one Raft log
+//! entry nor into one message between nodes. Every node must return them completely, and the load
+//! on the same shards must continue.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -35,7 +35,7 @@ fn long_label_value(series: usize, label: usize) -> String {
 }
 
 /// Runs an instant query that returns one count on `node`. An empty result counts as 0.
-pub(super) fn query_count(s: &Scenario, node: usize, query: &str) -> Result<usize> {
+pub(super) fn run_count_query(s: &Scenario, node: usize, query: &str) -> Result<usize> {
     let mut client = Client::new(&s.cluster.addresses[node]).with_read_timeout(RECOVERY_TIMEOUT);
     let body = client.get(&format!("/api/v1/query?query={}", percent_encode(query)))?;
     let response: serde_json::Value = serde_json::from_slice(&body)?;
@@ -105,7 +105,7 @@ pub(super) fn scrape_giant_target(s: &mut Scenario, node: usize) -> Result<u64> 
     let all_nodes_return = |s: &Scenario, expected: usize| -> Result<bool> {
         Ok(nodes
             .clone()
-            .map(|index| query_count(s, index, "count(giant)"))
+            .map(|index| run_count_query(s, index, "count(giant)"))
             .collect::<Result<Vec<_>>>()?
             .iter()
             .all(|n| *n == expected))
@@ -116,7 +116,7 @@ pub(super) fn scrape_giant_target(s: &mut Scenario, node: usize) -> Result<u64> 
 
     target.drop_first_series.store(true, Ordering::SeqCst);
     run_load_until(s, "the dropped series is stale", |s| all_nodes_return(s, SERIES - 1))?;
-    check_scrapes_are_complete(s, node)?;
+    check_scrapes_store_every_series(s, node)?;
     run_load_until(s, "all other series continue", |s| all_nodes_return(s, SERIES - 1))?;
 
     s.cluster.write_and_reload_config(node, "")?;
@@ -126,7 +126,7 @@ pub(super) fn scrape_giant_target(s: &mut Scenario, node: usize) -> Result<u64> 
 
 /// Checks that the next successful scrapes store a sample of every remaining series, not a
 /// staleness marker.
-fn check_scrapes_are_complete(s: &Scenario, node: usize) -> Result<()> {
+fn check_scrapes_store_every_series(s: &Scenario, node: usize) -> Result<()> {
     let since = s.clock.now_ms() as f64 / 1000.0;
     let mut times: Vec<f64> = Vec::new();
     run_load_until(s, "two more scrapes succeed", |s| {
@@ -139,7 +139,7 @@ fn check_scrapes_are_complete(s: &Scenario, node: usize) -> Result<()> {
     })?;
 
     for time in times {
-        let stored = query_count(s, node, &format!("count(count_over_time(giant[10ms] @ {time}))"))?;
+        let stored = run_count_query(s, node, &format!("count(count_over_time(giant[10ms] @ {time}))"))?;
         ensure!(stored == SERIES - 1, "the scrape at {time} stored {stored} of {} series", SERIES - 1);
     }
     Ok(())
@@ -190,7 +190,7 @@ pub(super) fn send_giant_writes(s: &mut Scenario) -> Result<u64> {
 
         let query = format!("count(heavy{{at=\"{node}-{timestamp}\"}} @ {})", timestamp as f64 / 1000.0);
         for queried_node in 0..s.cluster.len() {
-            let found = query_count(s, queried_node, &query)?;
+            let found = run_count_query(s, queried_node, &query)?;
             ensure!(found == SERIES, "I1: node {queried_node} shows {found} of {SERIES} acknowledged series");
         }
     }

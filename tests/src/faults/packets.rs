@@ -1,4 +1,4 @@
-//! F4 and F5 at the IP level: partial or total packet loss between nodes.
+//! Network faults at the IP level: partial or total packet loss between nodes.
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -8,17 +8,22 @@ use crate::scenario::Scenario;
 
 const LOSS_PERCENT: u8 = 20;
 
-fn packet_network(s: &Scenario) -> Result<&PacketNetwork> {
+fn network_with_packet_filtering(s: &Scenario) -> Result<&PacketNetwork> {
     s.cluster.packets.as_ref().context("the nodes have no network namespaces")
 }
 
 /// Makes every node drop a fifth of the packets from other nodes.
 pub(super) fn inject_packet_loss(s: &mut Scenario) -> Result<u64> {
     let nodes = 0..s.cluster.len();
-    nodes.clone().try_for_each(|node| packet_network(s)?.set_packet_loss(node, LOSS_PERCENT))?;
+    nodes
+        .clone()
+        .try_for_each(|node| network_with_packet_filtering(s)?.set_packet_loss(node, LOSS_PERCENT))?;
     let outcome = wait_for_load_progress(s).and_then(|()| wait_for_load_progress(s));
-    let dropped = nodes.clone().map(|node| packet_network(s)?.dropped_packets(node)).sum::<Result<u64>>()?;
-    nodes.clone().try_for_each(|node| packet_network(s)?.remove_drop_rules(node))?;
+    let dropped = nodes
+        .clone()
+        .map(|node| network_with_packet_filtering(s)?.dropped_packets(node))
+        .sum::<Result<u64>>()?;
+    nodes.clone().try_for_each(|node| network_with_packet_filtering(s)?.remove_drop_rules(node))?;
     outcome?;
     ensure!(dropped > 20, "only {dropped} packets were lost");
     Ok(dropped)
@@ -27,10 +32,10 @@ pub(super) fn inject_packet_loss(s: &mut Scenario) -> Result<u64> {
 /// Drops all packets between a node and the others, in both directions.
 pub(super) fn partition_node(s: &mut Scenario, node: usize) -> Result<u64> {
     run_load_for(s, 0, 300);
-    packet_network(s)?.isolate_node(node)?;
+    network_with_packet_filtering(s)?.isolate_node(node)?;
     let outcome = wait_for_load_progress(s).and_then(|()| check_write_rejected(s, node));
-    let dropped = packet_network(s)?.dropped_packets(node)?;
-    packet_network(s)?.remove_drop_rules(node)?;
+    let dropped = network_with_packet_filtering(s)?.dropped_packets(node)?;
+    network_with_packet_filtering(s)?.remove_drop_rules(node)?;
 
     outcome?;
     wait_for_load_progress(s)?;

@@ -1,11 +1,12 @@
-//! F13: the quorum is lost while alerts fire.
+//! The fault scenario in which the quorum is lost while alerts fire (F13 in
+//! `docs/internals/faults.md`).
 
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use benches::http::Client;
 
-use super::alerting::{alert_receivers, find_notifier};
+use super::alerting::{alert_receivers, wait_for_notifying_node};
 use super::{run_load_for, run_load_until, wait_for_load_progress};
 use crate::alerts::PATH;
 use crate::scenario::Scenario;
@@ -63,7 +64,8 @@ pub(super) fn lose_quorum_while_firing(s: &mut Scenario) -> Result<u64> {
 
     for holder_survives in [true, false] {
         let from = alert_receivers(s)?.notifications_at(PATH).len();
-        let survivor = (find_notifier(s, |_| true)? + usize::from(!holder_survives)) % s.cluster.len();
+        let survivor =
+            (wait_for_notifying_node(s, |_| true)? + usize::from(!holder_survives)) % s.cluster.len();
         let others: Vec<usize> =
             s.cluster.running_node_indexes().into_iter().filter(|node| *node != survivor).collect();
         s.cluster.kill_nodes_simultaneously(&others)?;

@@ -1,4 +1,5 @@
-//! F18: a change of the configuration is rolled out node by node, and rolled back.
+//! Fault scenario: a configuration change is rolled out node by node, and rolled back (F18 in
+//! docs/internals/faults.md).
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -12,7 +13,7 @@ use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 const CHANGED_SETTINGS: [&str; 3] = ["alertmanager-config", "rule-files", "tenancy"];
 
 /// Returns the settings that differ between the cluster's nodes, according to the status of `node`.
-fn drifting_settings(s: &Scenario, node: usize) -> Result<Vec<String>> {
+fn fetch_settings_differing_between_nodes(s: &Scenario, node: usize) -> Result<Vec<String>> {
     let status = s.cluster.fetch_status(node)?;
     let members = status["members"].as_array().context("members")?;
     let drifts = members.iter().flat_map(|member| member["drift"].as_array().into_iter().flatten());
@@ -37,7 +38,7 @@ pub(super) fn roll_out_and_revert_config(s: &mut Scenario) -> Result<u64> {
             let expected: &[&str] = if restarted + 1 == nodes { &[] } else { &CHANGED_SETTINGS };
             for node in 0..nodes {
                 run_load_until(s, &format!("node {node} shows drift in {expected:?}"), |s| {
-                    Ok(drifting_settings(s, node)? == expected)
+                    Ok(fetch_settings_differing_between_nodes(s, node)? == expected)
                 })?;
             }
 

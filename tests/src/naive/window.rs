@@ -17,8 +17,8 @@ pub(super) fn eval_range_function(
         "rate" | "increase" | "delta" => return Ok(extrapolated_rate(name, window, start, end)),
         "sum_over_time" => compensated_sum(values()),
         "avg_over_time" => compensated_sum(values()) / window.len() as f64,
-        "min_over_time" => extreme_value(values(), |v, best| v < best),
-        "max_over_time" => extreme_value(values(), |v, best| v > best),
+        "min_over_time" => min_or_max_value(values(), |v, best| v < best),
+        "max_over_time" => min_or_max_value(values(), |v, best| v > best),
         "count_over_time" => window.len() as f64,
         "last_over_time" => last.1,
         "first_over_time" => first.1,
@@ -94,7 +94,7 @@ pub(super) fn compensated_sum(values: impl Iterator<Item = f64>) -> f64 {
 
 /// Returns the minimum or maximum of `values`, as `better` defines it. NaN is returned only if
 /// there is no other value.
-pub(super) fn extreme_value(values: impl Iterator<Item = f64>, better: impl Fn(f64, f64) -> bool) -> f64 {
+pub(super) fn min_or_max_value(values: impl Iterator<Item = f64>, better: impl Fn(f64, f64) -> bool) -> f64 {
     values.fold(f64::NAN, |best, v| if best.is_nan() || better(v, best) { v } else { best })
 }
 

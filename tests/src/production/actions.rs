@@ -37,8 +37,8 @@ pub(super) const ROLLING_RESTART: Action =
 /// All faults and operator actions of the production scenario.
 pub const ACTIONS: &[Action] = &[
     ROLLING_RESTART,
-    Action::new("zone-loss", lose_zone_without_space),
-    Action { soak_only: true, ..Action::new("zone-repair", lose_zone_with_space) },
+    Action::new("zone-loss", lose_zone_without_space_to_rebuild),
+    Action { soak_only: true, ..Action::new("zone-repair", lose_zone_with_space_to_rebuild) },
     Action::new("drain", drain_node),
     Action::new("replace", replace_node),
     Action::new("recover", recovery::lose_quorum_and_recover),
@@ -48,13 +48,16 @@ pub const ACTIONS: &[Action] = &[
     Action::new("flip-bit", flip_bit_in_day_file),
     Action::new("second-region", second_region::degrade_and_restore_region_link),
     Action::new("restore", backups::run_restore_drill),
-    Action { soak_only: true, ..Action::new("restore-hold", backups::run_restore_without_senders) },
+    Action {
+        soak_only: true,
+        ..Action::new("restore-hold", backups::check_restored_node_holds_notifications)
+    },
 ];
 
 fn restart_each_node(production: &mut Production) -> Result<()> {
-    production.advance_and_check_workloads()?;
+    production.await_progress_and_verify_workloads()?;
 
-    let first = production.random.next_below(NODES);
+    let first = production.random.next_random_below(NODES);
     for node in (first..NODES).chain(0..first) {
         production.cluster.stop_node(node)?;
         production.cluster.restart_stopped_nodes()?;
@@ -70,23 +73,23 @@ fn kill_zone(production: &mut Production) -> Result<()> {
             .map(|node| cluster.count_log_lines(node, "unreachable for too long and is considered lost"))
             .sum()
     };
-    let zone = production.random.next_below(ZONES);
+    let zone = production.random.next_random_below(ZONES);
     let nodes: Vec<usize> =
         (0..NODES).filter(|node| production.cluster.node_zone(*node) == Some(zone)).collect();
     let expected = count_lost(&mut production.cluster) + nodes.len() as u64;
 
     production.cluster.kill_nodes_simultaneously(&nodes)?;
-    production.advance_and_check_workloads()?;
+    production.await_progress_and_verify_workloads()?;
     retry_until_ok("the zone is considered lost", || {
         ensure!(count_lost(&mut production.cluster) >= expected);
         Ok(())
     })
 }
 
-fn lose_zone_without_space(production: &mut Production) -> Result<()> {
+fn lose_zone_without_space_to_rebuild(production: &mut Production) -> Result<()> {
     // Wait until the lowered size limit is in force. It takes effect only while all nodes can
     // confirm that their data fits.
-    sleep_until_ms(production.size_limit.in_force_by_ms());
+    sleep_until_ms(production.size_limit.retention_size_effective_time_ms());
     kill_zone(production)?;
 
     let api = production.random_node_api();
@@ -104,30 +107,30 @@ fn lose_zone_without_space(production: &mut Production) -> Result<()> {
         sleep_until_ms(now_ms() + 2 * RETENTION_INTERVAL_MS);
     }
 
-    production.advance_and_check_workloads()?;
+    production.await_progress_and_verify_workloads()?;
     production.cluster.restart_stopped_nodes()
 }
 
-fn lose_zone_with_space(production: &mut Production) -> Result<()> {
-    production.size_limit.raise_limit_to_default(&production.cluster)?;
+fn lose_zone_with_space_to_rebuild(production: &mut Production) -> Result<()> {
+    production.size_limit.raise_retention_size_to_default(&production.cluster)?;
     kill_zone(production)?;
 
     let api = production.random_node_api();
     retry_until_ok("the replicas are rebuilt in the other zones", || {
         check_all_replicas_serve(&api.cluster_status()?)
     })?;
-    production.advance_and_check_workloads()?;
+    production.await_progress_and_verify_workloads()?;
     production.cluster.restart_stopped_nodes()
 }
 
 fn drain_node(production: &mut Production) -> Result<()> {
-    let name = production.cluster.node_name(production.random.next_below(NODES));
+    let name = production.cluster.node_name(production.random.next_random_below(NODES));
     let api = production.random_node_api();
     ensure!(find_member(&api.cluster_status()?, name)?["replicas"] != 0, "node {name} has nothing to drain");
 
     // Raise the size limit, because the other node of the zone has to hold all shards after the
     // drain.
-    production.size_limit.raise_limit_to_default(&production.cluster)?;
+    production.size_limit.raise_retention_size_to_default(&production.cluster)?;
     api.post_without_body(&format!("/api/v1/cluster/drain?node={name}"))?;
 
     // Rebalancing corrects a wrong placement later, so every intermediate state is checked.
@@ -141,19 +144,19 @@ fn drain_node(production: &mut Production) -> Result<()> {
     })?;
     check_replica_in_each_zone(&status)?;
 
-    production.advance_and_check_workloads()?;
+    production.await_progress_and_verify_workloads()?;
     api.post_without_body(&format!("/api/v1/cluster/undrain?node={name}")).map(drop)
 }
 
 fn replace_node(production: &mut Production) -> Result<()> {
-    let node = production.random.next_below(NODES);
+    let node = production.random.next_random_below(NODES);
     let api = Api::for_node(&production.cluster, node);
     let old_id = api.cluster_status()?["node"].take();
 
     production.cluster.kill_node(node)?;
     production.cluster.replace_stopped_node(node)?;
     ensure!(api.cluster_status()?["node"] != old_id, "the replacement has the old node's id");
-    production.check_workloads(&api, now_ms())
+    production.verify_workload_data(&api, now_ms())
 }
 
 /// Rolls out a change with a typo that would delete the long-term history, and reverts it within `retention-delay`.
@@ -170,7 +173,7 @@ fn edit_and_revert_config(production: &mut Production) -> Result<()> {
     );
 
     roll_out_config(production, &edited.to_string(), true)?;
-    production.advance_and_check_workloads()?;
+    production.await_progress_and_verify_workloads()?;
     roll_out_config(production, &original, false)
 }
 
@@ -191,48 +194,49 @@ fn fill_disk(production: &mut Production) -> Result<()> {
     /// The free space to leave on the disk: a third of `--storage.min-free`.
     const REMAINING_BYTES: u64 = 16 << 20;
 
-    let node = production.random.next_below(NODES);
+    let node = production.random.next_random_below(NODES);
     let name = production.cluster.node_name(node);
     let api = Api::for_node(&production.cluster, node);
     let disk = production.cluster.disks.get(node).context("the node has no disk of its own")?;
 
-    disk.fill_leaving_free_bytes(REMAINING_BYTES)?;
+    disk.fill_disk_leaving_free_bytes(REMAINING_BYTES)?;
     retry_until_ok("the full node leads no shard", || {
         let status = api.cluster_status()?;
         let member = find_member(&status, name)?;
         ensure!(member["diskFull"] == true && member["leads"] == 0, "{member}");
         Ok(())
     })?;
-    production.advance_and_check_workloads()?;
+    production.await_progress_and_verify_workloads()?;
 
     production.cluster.disks[node].remove_filler_file()?;
     retry_until_ok("the node has space again", || {
-        ensure!(api.read_metric("isobar_replication_disk_full")? == 0.0);
+        ensure!(api.scrape_node_metric_value("isobar_replication_disk_full")? == 0.0);
         Ok(())
     })
 }
 
 fn flip_bit_in_day_file(production: &mut Production) -> Result<()> {
-    let node = production.random.next_below(NODES);
+    let node = production.random.next_random_below(NODES);
     // Kill the node before corrupting its file: a running node would keep serving the intact block
     // from its cache.
     production.cluster.kill_node(node)?;
 
     let files = history::history_day_files(&production.cluster.data_dir(node))?;
     ensure!(!files.is_empty(), "the node has no day files");
-    let path = &files[production.random.next_below(files.len())];
+    let path = &files[production.random.next_random_below(files.len())];
     let mut corrupt = std::fs::read(path)?;
     let middle = corrupt.len() / 2;
-    corrupt[middle] ^= 1 << production.random.next_below(8);
+    corrupt[middle] ^= 1 << production.random.next_random_below(8);
     std::fs::write(path, &corrupt)?;
 
     production.cluster.restart_stopped_nodes()?;
     production.cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
 
-    // Queries detect the corruption. They may fail until it is repaired, but a wrong result ends the wait.
+    // Queries detect the corruption. They may fail until it is repaired, but a wrong result fails
+    // the test at once.
     let api = Api::for_node(&production.cluster, node);
     retry_until_ok("the corrupt file is replaced", || {
-        let checked = production.check_workloads(&api, now_ms());
+        let checked = production.verify_workload_data(&api, now_ms());
         let is_corrupt = path.try_exists()? && std::fs::read(path)? == corrupt;
         ensure!(checked.is_err() || !is_corrupt, "I17: {} is still corrupt", path.display());
         Ok(checked)

@@ -25,14 +25,14 @@ fn file_url(path: &Path) -> String {
 
 pub(super) fn configure_backups(config: &mut Config) {
     let destination = file_url(&config.file_path(REPOSITORY));
-    config.merge_fragment(
+    config.merge_config_fragment(
         json!({"isobar": {"backup": {"destination": destination, "interval": "8s", "keep": 2}}}),
     );
 }
 
 /// Returns the digits of the date and time, to the second, at the start of a timestamp or of a
 /// backup's name.
-fn date_time_digits(text: &str) -> String {
+fn extract_date_time_digits(text: &str) -> String {
     text.chars().filter(char::is_ascii_digit).take("YYYYMMDDhhmmss".len()).collect()
 }
 
@@ -41,7 +41,10 @@ fn wait_for_backup_after(config: &Config, time_ms: i64) -> Result<()> {
         let (newest, _) =
             list_files(&config.file_path(REPOSITORY).join("backups"), "json")?.pop().context("no backup")?;
         let name = newest.file_name().context("no file name")?.to_string_lossy();
-        ensure!(date_time_digits(&name) > date_time_digits(&format_rfc3339(time_ms)), "the newest is {name}");
+        ensure!(
+            extract_date_time_digits(&name) > extract_date_time_digits(&format_rfc3339(time_ms)),
+            "the newest is {name}"
+        );
         Ok(())
     })
 }
@@ -74,7 +77,7 @@ pub(super) fn run_restore_drill(production: &mut Production) -> Result<()> {
         json!({"remote_write": [{"url": format!("http://{}/api/v1/write", endpoint.local_addr()?)}]}),
     );
 
-    let restored = RestoredNode::restore_start_and_check_data(production, &["--drill"], document)?;
+    let restored = RestoredNode::start_from_backup_and_verify(production, &["--drill"], document)?;
 
     let is_unused = endpoint.accept().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
     ensure!(is_unused, "I28 drill: the restored node forwarded samples");
@@ -87,13 +90,14 @@ pub(super) fn run_restore_drill(production: &mut Production) -> Result<()> {
 
 /// Starts a node on the newest backup, as after a disaster. It receives no samples, so it must hold
 /// back all notifications.
-pub(super) fn run_restore_without_senders(production: &mut Production) -> Result<()> {
+pub(super) fn check_restored_node_holds_notifications(production: &mut Production) -> Result<()> {
     let mut document = production.config.document.clone();
     document["scrape_configs"] = json!([]);
 
-    let restored = RestoredNode::restore_start_and_check_data(production, &[], document)?;
+    let restored = RestoredNode::start_from_backup_and_verify(production, &[], document)?;
 
-    let is_held = restored.api.read_metric("isobar_restore_notifications_held{tenant=\"shop\"}")? == 1.0;
+    let is_held =
+        restored.api.scrape_node_metric_value("isobar_restore_notifications_held{tenant=\"shop\"}")? == 1.0;
     ensure!(is_held, "I28 hold: the restored node does not report that it holds notifications");
     restored.node.kill()
 }
@@ -106,15 +110,15 @@ struct RestoredNode {
 
 impl RestoredNode {
     /// Restores the newest backup and starts a node on it with the configuration `document`, plus
-    /// an alert and a backup destination that only this node has. The workloads check its data, and
-    /// would report a notification of that alert as a false page.
-    fn restore_start_and_check_data(
+    /// an alert and a backup destination that only this node has. The test's workloads verify the
+    /// restored data, and would report any notification of that alert as a violation.
+    fn start_from_backup_and_verify(
         production: &mut Production,
         restore_flags: &[&str],
         mut document: Value,
     ) -> Result<Self> {
         let config = &production.config;
-        let as_of_ms = now_ms().max(production.size_limit.in_force_by_ms());
+        let as_of_ms = now_ms().max(production.size_limit.retention_size_effective_time_ms());
         wait_for_backup_after(config, as_of_ms)?;
 
         let directory = tempfile::tempdir()?;
@@ -138,9 +142,9 @@ impl RestoredNode {
         let api = Api::new(&production.security.start_gateway(&node.address)?);
 
         let started_ms = now_ms();
-        production.advance_and_check_workloads()?;
+        production.await_progress_and_verify_workloads()?;
         sleep_until_ms(started_ms + RETENTION_INTERVAL_MS + 2_000);
-        production.check_workloads(&api, as_of_ms).with_context(|| {
+        production.verify_workload_data(&api, as_of_ms).with_context(|| {
             format!("on the restored node, whose log is:\n{}", node.read_log().join("\n"))
         })?;
         Ok(Self { node, api, directory })

@@ -109,7 +109,7 @@ impl Api {
     }
 
     /// Returns the value of one of the node's own metrics.
-    pub(super) fn read_metric(&self, name: &str) -> Result<f64> {
+    pub(super) fn scrape_node_metric_value(&self, name: &str) -> Result<f64> {
         let text = self.send_expecting_success(&Request::get("/metrics"))?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         Ok(value.with_context(|| format!("no metric {name}"))?.parse()?)

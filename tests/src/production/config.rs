@@ -20,7 +20,7 @@ impl Config {
         })
     }
 
-    pub(super) fn merge_fragment(&mut self, fragment: Value) {
+    pub(super) fn merge_config_fragment(&mut self, fragment: Value) {
         merge_json(&mut self.document, fragment);
     }
 

@@ -18,17 +18,17 @@ const AGE_MS: i64 = 5 * 86_400_000;
 pub(super) fn shorten_and_revert_retention_rule(production: &mut Production) -> Result<()> {
     let time_ms = now_ms() - AGE_MS;
     write_samples(&production.random_node_api(), time_ms)?;
-    production.advance_and_check_workloads()?;
-    production.cluster.kill_node(production.random.next_below(NODES))?;
+    production.await_progress_and_verify_workloads()?;
+    production.cluster.kill_node(production.random.next_random_below(NODES))?;
 
     let api = production.random_node_api();
     let mut shorter = production.config.document.clone();
     merge_json(&mut shorter, json!({"isobar": {"retention": [{"match": METRIC, "time": "2d"}]}}));
     api.post_without_body("/api/v1/cluster/settings?retention-delay=0s")?;
-    configure_running_nodes(production, &shorter.to_string())?;
+    reload_config_on_running_nodes(production, &shorter.to_string())?;
     retry_until_ok("the samples expire", || check_sample_count(&api, None))?;
 
-    configure_running_nodes(production, &production.config.document.to_string())?;
+    reload_config_on_running_nodes(production, &production.config.document.to_string())?;
     retry_until_ok("old samples are accepted again", || write_samples(&api, time_ms + 1))?;
     api.post_without_body("/api/v1/cluster/settings?retention-delay=1d")?;
 
@@ -47,7 +47,7 @@ fn write_samples(api: &Api, time_ms: i64) -> Result<()> {
     api.write_series(&series.collect::<Vec<_>>())
 }
 
-fn configure_running_nodes(production: &Production, config: &str) -> Result<()> {
+fn reload_config_on_running_nodes(production: &Production, config: &str) -> Result<()> {
     production
         .cluster
         .running_node_indexes()

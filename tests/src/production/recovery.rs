@@ -12,21 +12,21 @@ use super::{NODES, Production, SHARDS};
 
 pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()> {
     let status = production.random_node_api().cluster_status()?;
-    let shard = &status["shards"][production.random.next_below(SHARDS as usize)];
-    let [first, second, survivor] = replica_nodes(production, &status, shard)?[..] else {
+    let shard = &status["shards"][production.random.next_random_below(SHARDS as usize)];
+    let [first, second, survivor] = nodes_hosting_shard(production, &status, shard)?[..] else {
         bail!("expected three replicas: {shard}");
     };
     let api = Api::for_node(&production.cluster, survivor);
 
     // Pause replica repair, which would preserve the quorum if it ran between the two node
     // failures.
-    pause_repair_until(&api, now_ms() + 3_600_000)?;
-    production.size_limit.raise_limit_to_default(&production.cluster)?;
+    pause_replica_repair_until(&api, now_ms() + 3_600_000)?;
+    production.size_limit.raise_retention_size_to_default(&production.cluster)?;
 
     // Without the first node, every write needs the surviving replica, so the recovery must keep
     // all acknowledged writes.
     production.cluster.kill_node(first)?;
-    production.advance_and_check_workloads()?;
+    production.await_progress_and_verify_workloads()?;
     production.cluster.kill_node(second)?;
 
     let lost = [first, second].map(|node| production.cluster.node_name(node)).join(",");
@@ -35,14 +35,14 @@ pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()>
     let recovered =
         production.cluster.count_log_lines(survivor, "recovered a group from the replica on this node");
     ensure!(recovered > 0, "no shard had lost its quorum: {report}");
-    production.advance_and_check_workloads()?;
+    production.await_progress_and_verify_workloads()?;
 
-    pause_repair_until(&api, now_ms())?;
+    pause_replica_repair_until(&api, now_ms())?;
     production.cluster.replace_stopped_node(first)?;
     production.cluster.replace_stopped_node(second)
 }
 
-fn replica_nodes(production: &Production, status: &Value, shard: &Value) -> Result<Vec<usize>> {
+fn nodes_hosting_shard(production: &Production, status: &Value, shard: &Value) -> Result<Vec<usize>> {
     let node_of = |replica: &Value| {
         let has_replica = |node: &usize| {
             find_member(status, production.cluster.node_name(*node))
@@ -53,7 +53,7 @@ fn replica_nodes(production: &Production, status: &Value, shard: &Value) -> Resu
     array_items(&shard["replicas"]).iter().map(node_of).collect()
 }
 
-fn pause_repair_until(api: &Api, time_ms: i64) -> Result<()> {
+fn pause_replica_repair_until(api: &Api, time_ms: i64) -> Result<()> {
     api.post_without_body(&format!(
         "/api/v1/cluster/settings?maintenance-until={}",
         percent_encode(&format_rfc3339(time_ms))

@@ -18,7 +18,7 @@ const QUERY_REQUEST_PREFIX: &[u8] = b"POST /api/v1/region?";
 pub(super) enum LinkState {
     #[default]
     Healthy,
-    /// Queries get no response; probes and the alerting API do.
+    /// Queries get no response, but health probes and alerting API requests do.
     Slow,
     /// Every connection is closed when it carries data.
     Partitioned,
@@ -52,12 +52,12 @@ impl RegionLink {
         Ok(link)
     }
 
-    pub(super) fn set_state(&self, state: LinkState) {
+    pub(super) fn set_link_state(&self, state: LinkState) {
         *self.shared.lock() = Shared { state, affected: 0 };
     }
 
     /// Checks that the link's current fault has affected traffic.
-    pub(super) fn check_traffic_was_affected(&self) -> Result<()> {
+    pub(super) fn ensure_link_fault_affected_traffic(&self) -> Result<()> {
         let shared = self.shared.lock();
         ensure!(shared.affected > 0, "no request was affected by the state {:?}", shared.state);
         Ok(())
@@ -72,14 +72,18 @@ fn relay_connection(client: TcpStream, upstream: &str, shared: &Arc<Mutex<Shared
         std::thread::spawn(move || {
             // However the copy ends, shut down the socket so that the other side notices, unless it
             // has already disconnected.
-            copy_until_fault(&mut from, &mut to, &shared).ok();
+            relay_bytes_until_link_fault(&mut from, &mut to, &shared).ok();
             to.shutdown(Shutdown::Both).ok();
         });
     }
     Ok(())
 }
 
-fn copy_until_fault(from: &mut TcpStream, to: &mut TcpStream, shared: &Mutex<Shared>) -> Result<()> {
+fn relay_bytes_until_link_fault(
+    from: &mut TcpStream,
+    to: &mut TcpStream,
+    shared: &Mutex<Shared>,
+) -> Result<()> {
     let mut buffer = vec![0; 16 << 10];
     loop {
         let length = from.read(&mut buffer)?;

@@ -35,20 +35,20 @@ struct TwoRegions {
 
 pub(super) fn degrade_and_restore_region_link(production: &mut Production) -> Result<()> {
     let mut regions = TwoRegions::start(production)?;
-    let outcome = regions.run_link_faults(production);
+    let outcome = regions.run_region_link_fault_scenario(production);
     let us_log = regions.us.kill_and_take_log()?.join("\n");
     outcome.with_context(|| format!("with a second region, whose log is:\n{us_log}"))?;
 
-    configure_cluster(production, &production.config.document)
+    write_and_reload_config_on_all_nodes(production, &production.config.document)
 }
 
-fn configure_cluster(production: &Production, document: &Value) -> Result<()> {
+fn write_and_reload_config_on_all_nodes(production: &Production, document: &Value) -> Result<()> {
     (0..NODES).try_for_each(|node| production.cluster.write_and_reload_config(node, &document.to_string()))
 }
 
 /// Writes the global rule file and a copy of the cluster's `alertmanager.yml` with a route to
 /// `receivers`. Returns the configuration fragment that loads them in both regions.
-fn global_alerting_config(production: &Production, receivers: &Receivers) -> Result<Value> {
+fn write_global_alerting_config(production: &Production, receivers: &Receivers) -> Result<Value> {
     let config = &production.config;
     let rule = json!({"alert": ALERT, "expr": "region_incident == 1"});
     let rules = json!({"groups": [{"name": "global", "interval": "1s", "rules": [rule]}]});
@@ -94,13 +94,13 @@ impl TwoRegions {
         let links = [RegionLink::start(&apis[EU].address)?, RegionLink::start(&apis[US].address)?];
 
         let receivers = Receivers::start()?;
-        let alerting = global_alerting_config(production, &receivers)?;
+        let alerting = write_global_alerting_config(production, &receivers)?;
         let mut documents = [production.config.document.clone(), json!({})];
         for (region, document) in documents.iter_mut().enumerate() {
             merge_json(document, alerting.clone());
             merge_json(document, regions_config(region, &apis[region].address, &links));
         }
-        configure_cluster(production, &documents[EU])?;
+        write_and_reload_config_on_all_nodes(production, &documents[EU])?;
         production.config.write_file("us.yml", &documents[US])?;
         apis[US].send_expecting_success(&Request::post("/-/reload", "text/plain", Vec::new()))?;
 
@@ -108,7 +108,7 @@ impl TwoRegions {
         Ok(Self { us, apis, links, incidents, _directory: directory })
     }
 
-    fn run_link_faults(&mut self, production: &mut Production) -> Result<()> {
+    fn run_region_link_fault_scenario(&mut self, production: &mut Production) -> Result<()> {
         for (name, region) in [("eu-lasting", EU), ("us-lasting", US), ("eu-ending", EU), ("us-ending", US)] {
             self.incidents.begin_incident(name, region);
         }
@@ -117,22 +117,22 @@ impl TwoRegions {
         production.print_progress("us is slow");
         self.set_link_states(LinkState::Slow)?;
         self.incidents.begin_incident("eu-while-slow", EU);
-        self.incidents.wait_for_notifications()?;
+        self.incidents.wait_for_firing_notifications()?;
 
         production.print_progress("the regions are partitioned");
         self.set_link_states(LinkState::Partitioned)?;
         self.incidents.begin_incident("us-while-partitioned", US);
         let silence = self.create_silence()?;
-        production.advance_and_check_workloads()?;
-        self.incidents.wait_for_notifications()?;
+        production.await_progress_and_verify_workloads()?;
+        self.incidents.wait_for_firing_notifications()?;
         self.check_each_region_reports_the_other_missing(production)?;
 
-        // Each region keeps firing for the other's incident, and must not page for it when the link
-        // recovers.
+        // Each region keeps firing the alert for the other region's ended incident, and must not
+        // send a notification for it when the link recovers.
         production.print_progress("two incidents end");
         self.incidents.end_incident("eu-ending")?;
         self.incidents.end_incident("us-ending")?;
-        self.wait_and_check_notifications()?;
+        self.wait_and_verify_received_notifications()?;
 
         production.print_progress("us returns");
         self.set_link_states(LinkState::Healthy)?;
@@ -144,43 +144,47 @@ impl TwoRegions {
         production.print_progress("all incidents end");
         self.incidents.end_all_incidents()?;
         self.wait_until_regions_agree()?;
-        self.wait_and_check_notifications()
+        self.wait_and_verify_received_notifications()
     }
 
     /// Sets the state of the links in both directions. For a fault, waits until it has affected
     /// traffic on both.
     fn set_link_states(&self, state: LinkState) -> Result<()> {
-        self.links.iter().for_each(|link| link.set_state(state));
+        self.links.iter().for_each(|link| link.set_link_state(state));
         if state == LinkState::Healthy {
             return Ok(());
         }
         retry_until_ok("the fault takes effect", || {
-            self.links.iter().try_for_each(RegionLink::check_traffic_was_affected)
+            self.links.iter().try_for_each(RegionLink::ensure_link_fault_affected_traffic)
         })
     }
 
     /// Waits until both regions fire for the live incidents and no others, and all notifications have arrived.
     fn wait_until_regions_agree(&self) -> Result<()> {
         for (api, region) in self.apis.iter().zip(NAMES) {
-            self.incidents.wait_until(&format!("{region} fires for the live incidents"), || {
-                let path = format!("/api/v2/alerts?filter=alertname%3D{ALERT}");
-                let alerts: Value = serde_json::from_str(&api.send_expecting_success(&Request::get(&path))?)?;
-                let mut firing: Vec<&str> = array_items(&alerts)
-                    .iter()
-                    .filter_map(|alert| alert["labels"]["instance"].as_str())
-                    .collect();
-                firing.sort_unstable();
-                ensure!(firing == self.incidents.ongoing_incident_names(), "it fires for {firing:?}");
-                Ok(())
-            })?;
+            self.incidents.wait_until_unless_wrongly_notified(
+                &format!("{region} fires for the live incidents"),
+                || {
+                    let path = format!("/api/v2/alerts?filter=alertname%3D{ALERT}");
+                    let alerts: Value =
+                        serde_json::from_str(&api.send_expecting_success(&Request::get(&path))?)?;
+                    let mut firing: Vec<&str> = array_items(&alerts)
+                        .iter()
+                        .filter_map(|alert| alert["labels"]["instance"].as_str())
+                        .collect();
+                    firing.sort_unstable();
+                    ensure!(firing == self.incidents.ongoing_incident_names(), "it fires for {firing:?}");
+                    Ok(())
+                },
+            )?;
         }
-        self.incidents.wait_for_notifications()?;
-        self.incidents.wait_for_resolutions()
+        self.incidents.wait_for_firing_notifications()?;
+        self.incidents.wait_for_resolved_notifications()
     }
 
     fn check_each_region_reports_the_other_missing(&self, production: &Production) -> Result<()> {
         let has_missed = |api: &Api, region: &str| {
-            api.read_metric(&format!("isobar_rule_missing_regions_total{{region=\"{region}\"}}"))
+            api.scrape_node_metric_value(&format!("isobar_rule_missing_regions_total{{region=\"{region}\"}}"))
                 .is_ok_and(|count| count > 0.0)
         };
         ensure!(has_missed(&self.apis[US], "eu"), "the rule of us has not missed eu");
@@ -209,8 +213,8 @@ impl TwoRegions {
         Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("no ID")?))
     }
 
-    fn wait_and_check_notifications(&self) -> Result<()> {
+    fn wait_and_verify_received_notifications(&self) -> Result<()> {
         sleep_until_ms(now_ms() + OBSERVATION_MS);
-        self.incidents.check_received_notifications()
+        self.incidents.ensure_no_wrong_notification_received()
     }
 }

@@ -53,7 +53,7 @@ impl Sender {
         let progress = Arc::downgrade(&sender.progress);
 
         std::thread::spawn(move || {
-            if let Err(error) = send_rounds(&nodes, start_ms, &progress, encode)
+            if let Err(error) = send_sample_batches(&nodes, start_ms, &progress, encode)
                 && let Some(progress) = progress.upgrade()
             {
                 progress.lock().failure = Some(format!("{error:#}"));
@@ -63,21 +63,21 @@ impl Sender {
     }
 
     /// Returns the sample batches that were sent, and so may be stored.
-    pub(super) fn sent_rounds(&self) -> Vec<Round> {
-        rounds_in_range(self.start_ms, 0..self.progress.lock().sent)
+    pub(super) fn sent_sample_batches(&self) -> Vec<Round> {
+        sample_batches_in_range(self.start_ms, 0..self.progress.lock().sent)
     }
 
     /// Returns the sample batches that were acknowledged before `time_ms`, and so must be stored.
-    pub(super) fn rounds_acknowledged_before(&self, time_ms: i64) -> Vec<Round> {
-        rounds_in_range(
+    pub(super) fn sample_batches_acknowledged_before(&self, time_ms: i64) -> Vec<Round> {
+        sample_batches_in_range(
             self.start_ms,
             0..self.progress.lock().acknowledged_ms.partition_point(|time| *time < time_ms),
         )
     }
 
     /// Waits until another batch of samples has been acknowledged since the previous call.
-    pub(super) fn wait_for_progress(&mut self) -> Result<()> {
-        self.rounds_at_checkpoint = self.wait_for_acknowledged_rounds(self.rounds_at_checkpoint + 1)?;
+    pub(super) fn wait_for_next_acknowledged_batch(&mut self) -> Result<()> {
+        self.rounds_at_checkpoint = self.wait_for_acknowledged_batches(self.rounds_at_checkpoint + 1)?;
         Ok(())
     }
 
@@ -85,10 +85,10 @@ impl Sender {
     /// their number.
     pub(super) fn stop_and_drain(&self) -> Result<usize> {
         self.progress.lock().is_stopped = true;
-        self.wait_for_acknowledged_rounds(self.sent_rounds().len())
+        self.wait_for_acknowledged_batches(self.sent_sample_batches().len())
     }
 
-    fn wait_for_acknowledged_rounds(&self, count: usize) -> Result<usize> {
+    fn wait_for_acknowledged_batches(&self, count: usize) -> Result<usize> {
         retry_until_ok("writes are acknowledged", || {
             let progress = self.progress.lock();
             ensure!(progress.failure.is_some() || progress.acknowledged_ms.len() >= count);
@@ -104,7 +104,7 @@ impl Sender {
 
     /// Checks that a series has exactly one sample for each acknowledged batch, with the value that
     /// `value` returns for the batch's number.
-    pub(super) fn check_series(
+    pub(super) fn verify_series_matches_sent_samples(
         &self,
         api: &Api,
         selector: &str,
@@ -112,10 +112,11 @@ impl Sender {
         value: impl Fn(usize) -> f64,
     ) -> Result<()> {
         let stored = api.query_samples(&format!("{selector}[1d]"), now_ms())?;
-        let required = self.rounds_acknowledged_before(as_of_ms).len();
+        let required = self.sample_batches_acknowledged_before(as_of_ms).len();
         ensure!(stored.len() >= required, "I1 lost: {selector} has {} of {required} samples", stored.len());
 
-        let mut sent = self.sent_rounds().into_iter().map(|round| (round.time_ms, value(round.number)));
+        let mut sent =
+            self.sent_sample_batches().into_iter().map(|round| (round.time_ms, value(round.number)));
         for sample in stored {
             let expected = sent.next();
             ensure!(
@@ -127,11 +128,11 @@ impl Sender {
     }
 }
 
-fn rounds_in_range(start_ms: i64, numbers: Range<usize>) -> Vec<Round> {
+fn sample_batches_in_range(start_ms: i64, numbers: Range<usize>) -> Vec<Round> {
     numbers.map(|number| Round { number, time_ms: start_ms + number as i64 * INTERVAL_MS }).collect()
 }
 
-fn send_rounds(
+fn send_sample_batches(
     nodes: &[Api],
     start_ms: i64,
     progress: &Weak<Mutex<Progress>>,
@@ -149,7 +150,7 @@ fn send_rounds(
         };
 
         if !pending.is_empty() {
-            let request = encode(&rounds_in_range(start_ms, pending.clone()))?;
+            let request = encode(&sample_batches_in_range(start_ms, pending.clone()))?;
             attempts += 1;
             if let Ok((status, body)) = nodes[attempts % nodes.len()].try_send(&request) {
                 ensure!(status < 300, "I4 rejected: rounds {pending:?}: {status} {body}");

@@ -24,12 +24,12 @@ pub(super) struct SizeLimit {
 }
 
 impl SizeLimit {
-    pub(super) fn lower_limit_to_fit_data(&mut self, cluster: &Cluster) -> Result<()> {
+    pub(super) fn lower_retention_size_to_fit_data(&mut self, cluster: &Cluster) -> Result<()> {
         let mut fullest = 0;
         for node in 0..cluster.len() {
             // A compaction can delete a file between the listing and the reading of its size.
             fullest = fullest.max(retry_until_ok("the data is measured", || {
-                data_bytes(&cluster.data_dir(node), !self.is_measured)
+                bytes_counted_against_retention_size(&cluster.data_dir(node), !self.is_measured)
             })?);
         }
 
@@ -43,14 +43,14 @@ impl SizeLimit {
 
     /// Raises `retention-size` to the Helm chart's default, which has room for all replicas on one
     /// node.
-    pub(super) fn raise_limit_to_default(&mut self, cluster: &Cluster) -> Result<()> {
+    pub(super) fn raise_retention_size_to_default(&mut self, cluster: &Cluster) -> Result<()> {
         self.tightened_ms = None;
         Api::for_node(cluster, 0).post_without_body("/api/v1/cluster/settings?retention-size=80%25").map(drop)
     }
 
     /// Returns the time by which the lowered `retention-size` is expected to be in force, or 0 if
     /// it is not lowered.
-    pub(super) fn in_force_by_ms(&self) -> i64 {
+    pub(super) fn retention_size_effective_time_ms(&self) -> i64 {
         self.tightened_ms.map_or(0, |time| time + RETENTION_INTERVAL_MS)
     }
 }
@@ -58,7 +58,7 @@ impl SizeLimit {
 /// Returns an upper bound of the bytes in a data directory that count against `retention-size`.
 /// With `is_first`, when the history has only just been sealed, also checks that the space of
 /// sealed pages was reclaimed.
-fn data_bytes(data: &Path, is_first: bool) -> Result<u64> {
+fn bytes_counted_against_retention_size(data: &Path, is_first: bool) -> Result<u64> {
     let total = |directory: &str, extension: &str| -> Result<u64> {
         Ok(list_files(&data.join(directory), extension)?.iter().map(|(_, bytes)| bytes).sum())
     };

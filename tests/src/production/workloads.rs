@@ -24,12 +24,12 @@ use crate::tls::Security;
 /// results.
 pub(super) trait Workload {
     /// Adds the workload's settings to the configuration of all nodes, before they start.
-    fn add_config(&self, _config: &mut Config) -> Result<()> {
+    fn add_workload_config(&self, _config: &mut Config) -> Result<()> {
         Ok(())
     }
 
     /// Starts sending the workload's input to the cluster.
-    fn start_sending(&mut self, _cluster: &Cluster) -> Result<()> {
+    fn start_sending_workload(&mut self, _cluster: &Cluster) -> Result<()> {
         Ok(())
     }
 
@@ -41,7 +41,7 @@ pub(super) trait Workload {
 
     /// Checks that all data acknowledged before `as_of_ms` is stored, and no data that was not
     /// sent. It must not write or wait for results, because `api` may belong to a restored backup.
-    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()>;
+    fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()>;
 
     /// Waits for the workload's final results on the healthy cluster, and returns a summary.
     fn finish_and_summarize(&mut self, api: &Api) -> Result<String>;

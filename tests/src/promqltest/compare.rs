@@ -102,7 +102,7 @@ fn check_no_series_missing(eval: &Eval, found: &[&Labels]) -> Result<(), String>
 }
 
 /// Checks the value of a query against the expectation of `eval`.
-pub(super) fn check_value(eval: &Eval, value: &Value) -> Result<(), String> {
+pub(super) fn verify_expected_query_value(eval: &Eval, value: &Value) -> Result<(), String> {
     match value {
         Value::Matrix(series) => check_matrix(eval, series),
         Value::Vector(samples) => check_vector(eval, samples),

@@ -8,13 +8,13 @@ use benches::http::{Client, percent_encode};
 use promql::series::SeriesValue;
 
 use super::query_result::{self, QueryResult};
-use super::run::{Outcome, Store, run_on_store};
+use super::run::{Outcome, Store, run_promql_script_on_store};
 use super::script::{Eval, Load};
 use crate::remote_write::{self, Series, Version};
 
 /// The flags that nodes must be started with. `type-and-unit-labels` is off, as in upstream's runs:
-/// with it, `rate` recognizes counters by their type, and annotates the two evals whose series have
-/// none.
+/// with it, `rate` recognizes counters by their type, and would add an annotation in the two `eval`
+/// commands whose series have no type.
 pub const FLAGS: &[&str] = &[
     "--tenancy.enabled",
     "--storage.tsdb.retention.time=0s",
@@ -54,8 +54,8 @@ impl RemoteRunner {
 
     /// Runs the script `text`. An error means that the script cannot be parsed, or that a node does
     /// not respond.
-    pub fn run_script(&mut self, text: &str) -> Result<Outcome, String> {
-        run_on_store(self, text)
+    pub fn run_promql_test_script(&mut self, text: &str) -> Result<Outcome, String> {
+        run_promql_script_on_store(self, text)
     }
 
     fn current_tenant(&self) -> String {

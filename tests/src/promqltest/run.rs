@@ -43,7 +43,7 @@ pub struct Outcome {
 
 /// The backend that stores the series of a script and evaluates its queries.
 pub(super) trait Store {
-    /// Removes all series.
+    /// Removes all series from the test store.
     fn clear(&mut self);
     /// Stores the samples of a `load` command. An error is a failure of the store, not of the
     /// script.
@@ -79,10 +79,10 @@ pub enum Mode {
 /// Runs the script `text` over series in memory. An error means that the script itself cannot be
 /// parsed.
 pub fn run_script_in_memory(text: &str, mode: Mode) -> Result<Outcome, String> {
-    run_on_store(&mut MemoryStore { source: MemorySource::new(), mode, cluster: None }, text)
+    run_promql_script_on_store(&mut MemoryStore { source: MemorySource::new(), mode, cluster: None }, text)
 }
 
-pub(super) fn run_on_store(store: &mut impl Store, text: &str) -> Result<Outcome, String> {
+pub(super) fn run_promql_script_on_store(store: &mut impl Store, text: &str) -> Result<Outcome, String> {
     store.clear();
     let mut outcome = Outcome::default();
     for command in script::parse_script(text)? {
@@ -94,7 +94,7 @@ pub(super) fn run_on_store(store: &mut impl Store, text: &str) -> Result<Outcome
                     outcome.skipped.push((eval.line, reason));
                     continue;
                 }
-                match run_eval(&eval, store) {
+                match run_eval_command(&eval, store) {
                     Ok(()) => outcome.passed += 1,
                     Err((query, message)) => {
                         outcome.failures.push(Failure { line: eval.line, query, message });
@@ -133,7 +133,7 @@ impl Store for MemoryStore {
                         self.source.push_with_start(&labels, time, value, None, start);
                     }
                     SeriesValue::Histogram { histogram, .. } => {
-                        let histogram = hints.assign_hint(&histogram);
+                        let histogram = hints.assign_counter_reset_hint(&histogram);
                         self.source.push_with_start(&labels, time, 0.0, Some(histogram), start);
                     }
                 }
@@ -151,8 +151,10 @@ impl Store for MemoryStore {
     ) -> Result<Result<QueryResult, String>, String> {
         let mut evaluate = || -> Result<QueryResult, String> {
             let expr = parse(text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
-            let grid =
-                step.map_or_else(|| StepGrid::instant(start), |step| StepGrid::range(start, end, step));
+            let grid = step.map_or_else(
+                || StepGrid::for_instant_query(start),
+                |step| StepGrid::for_range_query(start, end, step),
+            );
             let ctx = EvalContext {
                 end_ms: end,
                 is_instant: step.is_none(),
@@ -195,7 +197,7 @@ struct ResetHintTracker {
 }
 
 impl ResetHintTracker {
-    fn assign_hint(&mut self, histogram: &Histogram) -> Arc<Histogram> {
+    fn assign_counter_reset_hint(&mut self, histogram: &Histogram) -> Arc<Histogram> {
         let mut h = histogram.clone();
         if h.is_stale() {
             self.previous = None;
@@ -220,28 +222,33 @@ impl ResetHintTracker {
 
 /// Checks the outcome of a query against the expectation of `eval`. Returns the value for further
 /// checks, or `None` if the query failed as expected.
-fn check_outcome(eval: &Eval, outcome: Result<QueryResult, String>) -> Result<Option<Value>, String> {
+fn verify_query_result_or_error(
+    eval: &Eval,
+    outcome: Result<QueryResult, String>,
+) -> Result<Option<Value>, String> {
     match (outcome, &eval.expected_errors) {
         (Err(error), Some(expected)) => compare::check_error(expected, &error).map(|()| None),
         (Err(error), None) => Err(format!("failed: {error}")),
         (Ok(_), Some(_)) => Err("expected an error but got none".into()),
         (Ok(result), None) => {
             compare::check_annotations(eval, &result.warnings, &result.infos)?;
-            compare::check_value(eval, &result.value)?;
+            compare::verify_expected_query_value(eval, &result.value)?;
             Ok(Some(result.value))
         }
     }
 }
 
-fn run_eval(eval: &Eval, store: &mut impl Store) -> Result<(), (String, String)> {
+fn run_eval_command(eval: &Eval, store: &mut impl Store) -> Result<(), (String, String)> {
     if eval.is_range {
         let outcome = store.evaluate_query(&eval.expr, eval.start, eval.end, Some(eval.step));
-        let checked = outcome.and_then(|outcome| check_outcome(eval, outcome));
+        let checked = outcome.and_then(|outcome| verify_query_result_or_error(eval, outcome));
         return checked.map(|_| ()).map_err(|e| (eval.expr.clone(), e));
     }
 
     let mut queries = vec![(eval.expr.clone(), eval.eval_time)];
-    queries.extend(pinned_query_variants(&eval.expr, eval.eval_time).map_err(|e| (eval.expr.clone(), e))?);
+    queries.extend(
+        query_variants_with_at_modifier(&eval.expr, eval.eval_time).map_err(|e| (eval.expr.clone(), e))?,
+    );
     for (text, time) in queries {
         check_instant_query(eval, store, &text, time).map_err(|e| (format!("{text} at {time} ms"), e))?;
     }
@@ -250,7 +257,8 @@ fn run_eval(eval: &Eval, store: &mut impl Store) -> Result<(), (String, String)>
 
 /// Checks an instant query, then checks it again as the middle step of a range query.
 fn check_instant_query(eval: &Eval, store: &mut impl Store, text: &str, time: i64) -> Result<(), String> {
-    let Some(value) = check_outcome(eval, store.evaluate_query(text, time, time, None)?)? else {
+    let Some(value) = verify_query_result_or_error(eval, store.evaluate_query(text, time, time, None)?)?
+    else {
         return Ok(());
     };
     let range_dependent_call = Regex::new(r"(start|end|range|step)\(\)").map_err(|e| e.to_string())?;
@@ -285,14 +293,14 @@ fn check_instant_query(eval: &Eval, store: &mut impl Store, text: &str, time: i6
         (Value::Scalar(_), Some((_, SampleValue::Float(value)))) => Value::Scalar(*value),
         _ => Value::Vector(samples),
     };
-    compare::check_value(eval, &middle).map_err(|e| format!("as a range query: {e}"))
+    compare::verify_expected_query_value(eval, &middle).map_err(|e| format!("as a range query: {e}"))
 }
 
 /// Returns the query with `@ time` on all selectors, paired with several evaluation times. Returns
 /// an empty list if the result still depends on the evaluation time.
-fn pinned_query_variants(text: &str, time: i64) -> Result<Vec<(String, i64)>, String> {
+fn query_variants_with_at_modifier(text: &str, time: i64) -> Result<Vec<(String, i64)>, String> {
     let mut expr = parse(text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
-    if pin_selectors(&mut expr, time) {
+    if add_at_modifier_to_selectors(&mut expr, time) {
         return Ok(Vec::new());
     }
     let text = expr.to_string();
@@ -300,9 +308,9 @@ fn pinned_query_variants(text: &str, time: i64) -> Result<Vec<(String, i64)>, St
     Ok(times.into_iter().map(|t| (text.clone(), t)).collect())
 }
 
-/// Pins all selectors to `time`. Returns true if the result of a function still depends on the
-/// evaluation time.
-fn pin_selectors(expr: &mut Expr, time: i64) -> bool {
+/// Adds `@ time` to all selectors that have no fixed time. Returns true if the result of a function
+/// still depends on the evaluation time.
+fn add_at_modifier_to_selectors(expr: &mut Expr, time: i64) -> bool {
     let pin = |at: &mut Option<At>| {
         if !matches!(at, Some(At::Time(_))) {
             *at = Some(At::Time(time));
@@ -313,7 +321,8 @@ fn pin_selectors(expr: &mut Expr, time: i64) -> bool {
         ExprKind::Selector(s) => pin(&mut s.modifiers.at),
         ExprKind::Matrix(m) => pin(&mut m.selector.modifiers.at),
         ExprKind::Subquery(s) => {
-            // The inner expression is evaluated relative to the pinned subquery.
+            // The inner expression needs no `@` modifier, because it is evaluated relative to the
+            // subquery's.
             pin(&mut s.modifiers.at);
             return false;
         }
@@ -325,5 +334,7 @@ fn pin_selectors(expr: &mut Expr, time: i64) -> bool {
         "days_in_month" | "day_of_month" | "day_of_week" | "day_of_year" | "end" | "hour" | "minute" | "month"
             | "year" | "predict_linear" | "range" | "start" | "step" | "time" | "timestamp"
     ));
-    expr.children_mut().into_iter().fold(depends_on_time, |found, child| pin_selectors(child, time) || found)
+    expr.children_mut()
+        .into_iter()
+        .fold(depends_on_time, |found, child| add_at_modifier_to_selectors(child, time) || found)
 }

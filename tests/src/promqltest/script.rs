@@ -3,7 +3,7 @@
 use model::time::parse_duration;
 use model::{Histogram, Labels};
 use promql::series::{SeriesValue, parse_start_timestamps};
-use promql::{ParseOptions, parse_series};
+use promql::{ParseOptions, parse_series_description};
 use regex::Regex;
 
 use super::nhcb;
@@ -100,12 +100,12 @@ pub(super) struct Eval {
 
 /// Adds (or subtracts) histograms for sequences such as `{{…}}+{{…}}x3`.
 fn combine_histograms(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
-    engine::histograms::add_or_subtract(a, b, subtract).map_err(|e| e.to_string())
+    engine::histograms::add_or_subtract_histograms(a, b, subtract).map_err(|e| e.to_string())
 }
 
 fn parse_series_line(line: &str) -> Result<(Labels, Vec<SeriesValue>), String> {
-    let series = parse_series(line, &ParseOptions::ALL).map_err(|e| e.to_string())?;
-    let values = series.expand_values(&mut combine_histograms)?;
+    let series = parse_series_description(line, &ParseOptions::ALL).map_err(|e| e.to_string())?;
+    let values = series.expand_series_notation(&mut combine_histograms)?;
     Ok((series.labels, values))
 }
 

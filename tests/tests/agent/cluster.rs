@@ -11,9 +11,9 @@ use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::remote_write::{Series, Version, encode_v1, send_write_request};
 use tests::scrape_targets::{METRIC, Stubs};
 use tests::sink::Sink;
-use tests::{can_run_tier, three_nodes};
+use tests::{has_test_prerequisites, three_nodes};
 
-use super::{TIMEOUT, forwarded_scrapes, query_prometheus_value, write_scrape_and_forward_config};
+use super::{TIMEOUT, forwarded_scrape_numbers, query_prometheus_value, write_scrape_and_forward_config};
 
 fn write_sample(node: &Node, time: i64) -> Result<()> {
     let body = encode_v1(&[Series::from_labels(&[("__name__", "sent")]).with_float(time, 1.0)]);
@@ -46,7 +46,7 @@ fn start_extra_node(dir: &Path, join: &str, flags: &[&str]) -> Result<Node> {
 #[test]
 fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() -> Result<()> {
     let binary = debian_prometheus();
-    if !can_run_tier("peers", binary.as_ref().err().cloned()) {
+    if !has_test_prerequisites("peers", binary.as_ref().err().cloned()) {
         return Ok(());
     }
 
@@ -55,7 +55,11 @@ fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() ->
         start_prometheus(&binary, &dir.path().join("peer"), "--log.level=info")?;
     let proxy = Proxy::new(1)?;
     proxy.set_upstream(0, &prometheus_address, &prometheus_address)?;
-    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(0), &LinkCondition::fully_blocked());
+    proxy.set_link_faults_in_both_directions(
+        LinkEnd::Client,
+        LinkEnd::Node(0),
+        &LinkCondition::fully_blocked(),
+    );
 
     let url = format!("http://{}/api/v1/write", proxy.listen_for_clients(0)?);
     let config = write_scrape_and_forward_config(dir.path(), &Stubs::start()?, &[], &url)?;
@@ -134,14 +138,14 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
     )?;
     let mut scraper = start_extra_node(dir.path(), &join, &[&config, "--role=scrape"])?;
     scraper.poll_until_some(TIMEOUT, "scrapes arrive", |_| {
-        Ok((forwarded_scrapes(&sink, "a").len() > 3).then_some(()))
+        Ok((forwarded_scrape_numbers(&sink, "a").len() > 3).then_some(()))
     })?;
 
     store.send_signal("STOP")?;
-    let before = forwarded_scrapes(&sink, "a").len();
+    let before = forwarded_scrape_numbers(&sink, "a").len();
     let outage = scraper.poll_until_some(TIMEOUT, "writes fail, and scrapes arrive", |scraper| {
         let has_failed = sum_metric(scraper, "isobar_scrape_write_failures_total")? > 0.0;
-        Ok((has_failed && forwarded_scrapes(&sink, "a").len() > before + 20).then_some(()))
+        Ok((has_failed && forwarded_scrape_numbers(&sink, "a").len() > before + 20).then_some(()))
     });
     store.send_signal("CONT")?;
     outage?;

@@ -309,8 +309,9 @@ fn each_role_permits_only_the_matching_requests() -> Result<()> {
     retry_until_ok(|| owner.expect_status(200, "POST", "/api/v2/silences", &silence_json("", "A")))?;
 
     let write_paths = ["/write", "/push", "/receive", "/v1/metrics", "/import/samples", "/v2/alerts"];
-    for endpoint in
-        api::all_endpoints().iter().filter(|endpoint| !["/-/ready", "/-/healthy"].contains(&&*endpoint.path))
+    for endpoint in api::all_http_endpoints()
+        .iter()
+        .filter(|endpoint| !["/-/ready", "/-/healthy"].contains(&&*endpoint.path))
     {
         let path = endpoint.path.replace(['{', '}', '*'], "");
         for method in endpoint.methods {

@@ -43,7 +43,7 @@ fn stale_markers(name: &str, instance: &str, ids: std::ops::Range<u32>, time: i6
 }
 
 #[test]
-fn rule_output_has_a_bounded_series_reserve_on_every_shard_leader() -> Result<()> {
+fn rule_output_has_its_own_bounded_series_quota_on_every_shard_leader() -> Result<()> {
     let cluster =
         start_cluster(&config_with_overrides("max_series: 30, max_label_names: 4, reserved_series: 40"))?;
     let api = ApiClient::for_tenant(cluster.running_node(0)?, "a");

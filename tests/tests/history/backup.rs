@@ -22,7 +22,7 @@ fn tsdb_command() -> Command {
 
 /// Runs `isobar tsdb` and returns its standard output. If the command fails, the error contains its
 /// standard error.
-pub(crate) fn run_tsdb(args: &[&str]) -> Result<String> {
+pub(crate) fn run_tsdb_command(args: &[&str]) -> Result<String> {
     let output = tsdb_command().args(args).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
@@ -34,32 +34,33 @@ pub(crate) fn ensure_fails_with(result: Result<impl Sized>, text: &str) -> Resul
     Ok(())
 }
 
-pub(crate) fn server_flag(node: &Node) -> String {
+pub(crate) fn format_server_url_flag(node: &Node) -> String {
     format!("--server=http://{}", node.address)
 }
 
 pub(crate) fn run_restore(data: &Path, source: &[&str]) -> Result<String> {
-    run_tsdb(&[&["restore", &format!("--storage.tsdb.path={}", data.display())], source].concat())
+    run_tsdb_command(&[&["restore", &format!("--storage.tsdb.path={}", data.display())], source].concat())
 }
 
 #[test]
 fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> {
     let weed = tests::peer::seaweedfs_binary();
-    if !tests::can_run_tier("peers", weed.clone().err()) {
+    if !tests::has_test_prerequisites("peers", weed.clone().err()) {
         return Ok(());
     }
 
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let s3 = S3Server::spawn_with_relay(&weed.unwrap_or_default(), &dir.path().join("s3"))?;
-    let mut node = history.start_sealed_node(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let mut node =
+        history.start_node_with_day_files(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the S3 server is ready", |_| s3.create_bucket().map(Some))?;
 
     let config = dir.path().join("bucket.yml");
-    let server = server_flag(&node);
+    let server = format_server_url_flag(&node);
     let objstore = format!("--objstore.config-file={}", config.display());
     std::fs::write(&config, s3.objstore_config("wrong"))?;
-    ensure_fails_with(run_tsdb(&["backup", &server, &objstore]), "SignatureDoesNotMatch")?;
+    ensure_fails_with(run_tsdb_command(&["backup", &server, &objstore]), "SignatureDoesNotMatch")?;
     std::fs::write(&config, s3.objstore_config("secret"))?;
 
     let mut outcomes = Vec::new();
@@ -68,7 +69,7 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
         let backup = ["backup", &server, &objstore, "--keep=1", &location];
         let newest_backup = || {
             anyhow::Ok(
-                run_tsdb(&["restore", "--list", &objstore, &location])?
+                run_tsdb_command(&["restore", "--list", &objstore, &location])?
                     .lines()
                     .last()
                     .context("a backup")?
@@ -76,10 +77,10 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
             )
         };
 
-        ensure!(run_tsdb(&backup)?.contains("6 day files transferred"));
+        ensure!(run_tsdb_command(&backup)?.contains("6 day files transferred"));
         let first = newest_backup()?;
         let before = history.run_range_queries(&node)?;
-        history.delete_interval(&node, requests + 1)?;
+        history.delete_ten_minutes_of_samples(&node, requests + 1)?;
         post_json(&node, "/api/v1/admin/tsdb/clean_tombstones", "")?;
         let after = history.run_range_queries(&node)?;
         ensure!(before != after);
@@ -98,11 +99,11 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
         let restored = tempfile::tempdir()?;
         let is_new = newest_backup()? != first;
         run_restore(restored.path(), &[&objstore, &location])?;
-        history.check_query_results(
+        history.verify_query_results_unchanged(
             &Node::start(restored.path(), &[NO_CONFIG])?,
             if is_new { &after } else { &before },
         )?;
-        let next = run_tsdb(&backup)?;
+        let next = run_tsdb_command(&backup)?;
         ensure!(
             next.contains("6 day files unchanged") || !is_new && next.contains("5 day files unchanged"),
             "{next}"
@@ -155,7 +156,7 @@ fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()
 
     configure(&format!("backup: {{destination: '{location}', interval: 1s, keep: 1}}"))?;
     nodes.iter().try_for_each(|node| post_json(node, "/-/reload", "").map(drop))?;
-    let list = || run_tsdb(&["restore", "--list", &location]);
+    let list = || run_tsdb_command(&["restore", "--list", &location]);
     let first = nodes[0].poll_until_some(CLUSTER_TIMEOUT, "a backup is complete", |_| {
         Ok(list()?.lines().next().map(str::to_owned))
     })?;
@@ -174,12 +175,15 @@ fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()
     let data = dir.path().join("restored");
     run_restore(&data, &[&location])?;
     let mut node = Node::start(&data, &[&config, ADMIN])?;
-    history.check_query_results(&node, &before)?;
+    history.verify_query_results_unchanged(&node, &before)?;
     ensure!(node.http_get("/config/v1/rules")?.1.contains("answer"));
     node.poll_until_some(CLUSTER_TIMEOUT, "the silence is back", |node| {
         Ok(node.http_get("/api/v2/silences")?.1.contains("planned work").then_some(()))
     })?;
-    ensure_fails_with(run_tsdb(&["backup", &server_flag(&node), &location]), "backups of another cluster")
+    ensure_fails_with(
+        run_tsdb_command(&["backup", &format_server_url_flag(&node), &location]),
+        "backups of another cluster",
+    )
 }
 
 #[test]
@@ -188,9 +192,9 @@ fn restore_rejects_corrupt_objects_and_non_empty_directories_and_can_be_retried(
     let history = History::new(3);
     let data = dir.path().join("data");
     let restored = dir.path().join("restored");
-    let node = history.start_sealed_node(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let node = history.start_node_with_day_files(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     let location = format!("file://{}/backups", dir.path().display());
-    run_tsdb(&["backup", &server_flag(&node), &location])?;
+    run_tsdb_command(&["backup", &format_server_url_flag(&node), &location])?;
 
     ensure_fails_with(run_restore(&data, &[&location]), "it is not empty")?;
     ensure_fails_with(
@@ -216,9 +220,9 @@ fn restore_rejects_corrupt_objects_and_non_empty_directories_and_can_be_retried(
         "the day files of the first shard are not transferred again"
     );
     let restored_node = Node::start(&restored, &[NO_CONFIG])?;
-    history.check_query_results(&restored_node, &history.run_range_queries(&node)?)?;
+    history.verify_query_results_unchanged(&restored_node, &history.run_range_queries(&node)?)?;
     ensure_fails_with(
-        run_tsdb(&["backup", &server_flag(&restored_node), &location]),
+        run_tsdb_command(&["backup", &format_server_url_flag(&restored_node), &location]),
         "--web.enable-admin-api",
     )
 }
@@ -259,11 +263,12 @@ fn days_with_different_sample_counts(history: &History, nodes: [&Node; 2]) -> Re
 fn corrupt_day_file_can_be_skipped_on_restore_and_is_repaired_by_backup_verify() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
-    let node = history.start_sealed_node(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let node =
+        history.start_node_with_day_files(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     let backups = dir.path().join("backups");
     let location = format!("file://{}", backups.display());
-    run_tsdb(&["backup", &server_flag(&node), "--header=X-Test=1", &location])?;
-    let first = format!("--backup={}", run_tsdb(&["restore", "--list", &location])?.trim());
+    run_tsdb_command(&["backup", &format_server_url_flag(&node), "--header=X-Test=1", &location])?;
+    let first = format!("--backup={}", run_tsdb_command(&["restore", "--list", &location])?.trim());
     flip_bit(&first_shard_backup_objects(&backups, "days")?[0])?;
 
     let partial = dir.path().join("partial");
@@ -275,25 +280,28 @@ fn corrupt_day_file_can_be_skipped_on_restore_and_is_repaired_by_backup_verify()
         "{lost:?} {output}"
     );
 
-    let output = run_tsdb(&["backup", &server_flag(&node), "--verify", &location])?;
+    let output = run_tsdb_command(&["backup", &format_server_url_flag(&node), "--verify", &location])?;
     ensure!(
         output.contains("1 corrupt objects replaced") && output.contains("all backups are intact"),
         "{output}"
     );
     let repaired = dir.path().join("repaired");
     run_restore(&repaired, &[&first, &location])?;
-    history.check_query_results(&Node::start(&repaired, &[NO_CONFIG])?, &history.run_range_queries(&node)?)
+    history.verify_query_results_unchanged(
+        &Node::start(&repaired, &[NO_CONFIG])?,
+        &history.run_range_queries(&node)?,
+    )
 }
 
 #[test]
-fn a_corrupt_records_object_loses_at_most_its_day_or_fails_the_restore() -> Result<()> {
+fn a_corrupt_backup_object_of_shard_records_loses_at_most_one_day_or_fails_the_restore() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let node = Node::start(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT])?;
     history.write_samples(&node)?;
     let backups = dir.path().join("backups");
     let location = format!("file://{}", backups.display());
-    run_tsdb(&["backup", &server_flag(&node), &location])?;
+    run_tsdb_command(&["backup", &format_server_url_flag(&node), &location])?;
 
     let mut lost_days = 0;
     let mut failures = 0;
@@ -336,7 +344,7 @@ fn new_backup_destination_is_used_immediately_unless_inside_the_data_directory()
         node.poll_until_some(CLUSTER_TIMEOUT, "the metrics describe the destination", |node| {
             let is_reported = if is_valid {
                 metric_value(node, LAST_SUCCESS_METRIC)? > 0.0
-                    && !run_tsdb(&["restore", "--list", &location])?.is_empty()
+                    && !run_tsdb_command(&["restore", "--list", &location])?.is_empty()
             } else {
                 metric_value(node, LAST_SUCCESS_METRIC)? == 0.0
                     && metric_value(node, "isobar_backup_failures_total")? > 0.0
@@ -350,7 +358,7 @@ fn new_backup_destination_is_used_immediately_unless_inside_the_data_directory()
 #[test]
 fn a_snapshot_fails_if_a_day_file_is_missing() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let node = History::new(3).start_sealed_node(dir.path(), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let node = History::new(3).start_node_with_day_files(dir.path(), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     post_json(&node, "/api/v1/admin/tsdb/snapshot", "")?;
 
     let name = day_file_names(dir.path()).remove(0);
@@ -364,8 +372,8 @@ fn a_clock_jump_does_not_delete_a_backup_that_is_being_restored() -> Result<()> 
     let node = Node::start(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     let backups = dir.path().join("repository/backups");
     let location = format!("file://{}/repository", dir.path().display());
-    let back_up = || run_tsdb(&["backup", &server_flag(&node), "--keep=1", &location]);
-    let list = || run_tsdb(&["restore", "--list", &location]);
+    let back_up = || run_tsdb_command(&["backup", &format_server_url_flag(&node), "--keep=1", &location]);
+    let list = || run_tsdb_command(&["restore", "--list", &location]);
     back_up()?;
     let name = list()?.trim().to_owned();
 

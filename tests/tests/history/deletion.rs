@@ -34,7 +34,7 @@ fn day_file_bytes(data: &Path) -> Result<u64> {
 fn the_size_limit_deletes_series_with_the_shortest_retention_and_reports_it() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");
-    let mut node = History::new(8).start_sealed_node(
+    let mut node = History::new(8).start_node_with_day_files(
         &data,
         &[&write_retention_rule(dir.path(), "latency", "2y")?, ADMIN, TWO_SHARDS],
     )?;
@@ -64,7 +64,7 @@ fn the_size_limit_deletes_series_with_the_shortest_retention_and_reports_it() ->
 
 #[test]
 fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
-    if !tests::can_run_tier("root", power::missing_prerequisite()) {
+    if !tests::has_test_prerequisites("root", power::missing_prerequisite()) {
         return Ok(());
     }
     // If `latency` has the short retention too, whole day files expire. If it has the long one, the
@@ -74,10 +74,10 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
         let mut disk = Disk::new(256)?;
         let data = disk.mount_point().join("data");
         let config = write_retention_rule(dir.path(), "latency", initial)?;
-        let mut node = History::new(8).start_sealed_node(&data, &[&config, ADMIN, TWO_SHARDS])?;
+        let mut node = History::new(8).start_node_with_day_files(&data, &[&config, ADMIN, TWO_SHARDS])?;
         let before = day_file_bytes(&data)?;
 
-        disk.fill_completely()?;
+        disk.fill_disk_completely()?;
         node.poll_until_some(CLUSTER_TIMEOUT, "the disk is full", |node| {
             Ok((metric_value(node, "isobar_replication_disk_free_bytes")? < 1e6).then_some(()))
         })?;
@@ -103,14 +103,14 @@ fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
 
 #[test]
 fn moving_to_a_smaller_disk_lowers_a_percentage_size_limit_only_after_the_delay() -> Result<()> {
-    if !tests::can_run_tier("root", power::missing_prerequisite()) {
+    if !tests::has_test_prerequisites("root", power::missing_prerequisite()) {
         return Ok(());
     }
     let large = Disk::new(1024)?;
     let small = Disk::new(256)?;
     let flags = [NO_CONFIG, ADMIN, TWO_SHARDS];
     let data = large.mount_point().join("data");
-    let mut node = History::new(8).start_sealed_node(&data, &flags)?;
+    let mut node = History::new(8).start_node_with_day_files(&data, &flags)?;
     let samples = count_samples(&node, "temperature")?;
 
     // Choose a percentage that allows twice the data on the large disk, but only half of it on the

@@ -10,11 +10,11 @@ use tests::remote_write::Series;
 use tests::sink::Sink;
 use tests::three_nodes;
 
-use crate::backup::{ensure_fails_with, run_restore, run_tsdb, server_flag};
+use crate::backup::{ensure_fails_with, format_server_url_flag, run_restore, run_tsdb_command};
 use crate::support::*;
 
 #[test]
-fn nodes_restored_in_parts_form_one_cluster_and_replicate_again() -> Result<()> {
+fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let location = format!("file://{}/backups", dir.path().display());
@@ -23,10 +23,10 @@ fn nodes_restored_in_parts_form_one_cluster_and_replicate_again() -> Result<()> 
     let (original, _) = three_nodes::start_cluster(&dir.path().join("original"), &flags)?;
     history.write_samples(&original[0])?;
     let expected = history.run_range_queries(&original[0])?;
-    run_tsdb(&["backup", &server_flag(&original[0]), &location])?;
+    run_tsdb_command(&["backup", &format_server_url_flag(&original[0]), &location])?;
     drop(original);
 
-    let backup = format!("--backup={}", run_tsdb(&["restore", "--list", &location])?.trim());
+    let backup = format!("--backup={}", run_tsdb_command(&["restore", "--list", &location])?.trim());
     let restore_into = |name: &str, part: &[&str]| {
         run_restore(&dir.path().join(name), &[part, &[&backup, &location]].concat())
     };
@@ -38,7 +38,7 @@ fn nodes_restored_in_parts_form_one_cluster_and_replicate_again() -> Result<()> 
     ensure!(restore_into("d", &["--pod=isobar-3", "--pods=3"])?.contains("nothing to restore"));
 
     // Two restored nodes are a quorum, but they must wait for the third: it may be the only node
-    // with a record that their parts were already restored earlier.
+    // with a record that their shards were already restored earlier.
     let (first, address) = three_nodes::spawn_node(dir.path(), "a", None, &flags)?;
     let (mut second, _) = three_nodes::spawn_node(dir.path(), "b", Some(&address), &flags)?;
     second.wait_for_http()?;
@@ -56,7 +56,7 @@ fn nodes_restored_in_parts_form_one_cluster_and_replicate_again() -> Result<()> 
     nodes[1].poll_until_some(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
     nodes.remove(0).stop()?;
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the history is complete", |node| {
-        history.check_query_results(node, &expected).map(Some)
+        history.verify_query_results_unchanged(node, &expected).map(Some)
     })
 }
 
@@ -65,8 +65,8 @@ fn two_clusters_restored_from_one_backup_cannot_share_a_backup_destination() -> 
     let dir = tempfile::tempdir()?;
     let location = format!("file://{}/backups", dir.path().display());
     let original = Node::start(&dir.path().join("original"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
-    run_tsdb(&["backup", &server_flag(&original), &location])?;
-    let backup = format!("--backup={}", run_tsdb(&["restore", "--list", &location])?.trim());
+    run_tsdb_command(&["backup", &format_server_url_flag(&original), &location])?;
+    let backup = format!("--backup={}", run_tsdb_command(&["restore", "--list", &location])?.trim());
 
     let restore_and_back_up = |cluster_name: &str| -> Result<String> {
         let root = dir.path().join(cluster_name);
@@ -75,7 +75,12 @@ fn two_clusters_restored_from_one_backup_cannot_share_a_backup_destination() -> 
         }
         let (mut nodes, _) = three_nodes::start_cluster(&root, &[ADMIN, TWO_SHARDS])?;
         nodes[0].poll_until_some(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
-        run_tsdb(&["backup", &server_flag(&nodes[0]), "--keep=1", &format!("{location}-new")])
+        run_tsdb_command(&[
+            "backup",
+            &format_server_url_flag(&nodes[0]),
+            "--keep=1",
+            &format!("{location}-new"),
+        ])
     };
     restore_and_back_up("production")?;
     ensure_fails_with(restore_and_back_up("staging"), "another cluster")
@@ -86,9 +91,10 @@ fn size_limit_is_suspended_after_a_restore_until_the_data_fits() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let location = format!("file://{}/backups", dir.path().display());
-    let original = history.start_sealed_node(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let original =
+        history.start_node_with_day_files(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     cluster::run_cluster_command(&original, &["settings", "retention-size=1GB", "retention-delay=0s"])?;
-    run_tsdb(&["backup", &server_flag(&original), &location])?;
+    run_tsdb_command(&["backup", &format_server_url_flag(&original), &location])?;
 
     run_restore(&dir.path().join("copy"), &[&location])?;
     let mut restored =
@@ -98,14 +104,14 @@ fn size_limit_is_suspended_after_a_restore_until_the_data_fits() -> Result<()> {
     restored.poll_until_some(CLUSTER_TIMEOUT, "the limit applies again", |node| {
         Ok((metric_value(node, "isobar_retention_size_limit_bytes")? > 1e9).then_some(()))
     })?;
-    history.check_query_results(&restored, &history.run_range_queries(&original)?)
+    history.verify_query_results_unchanged(&restored, &history.run_range_queries(&original)?)
 }
 
 const RULES: &str = "groups: [{name: g, interval: 1s, rules: [\
     {alert: Outage, expr: 'last_over_time(errors[20s]) > 0'}, {alert: NoSamples, expr: 'absent_over_time(errors[20s])'}]}]";
 
 #[test]
-fn restored_cluster_holds_notifications_until_samples_arrive_and_a_drill_sends_none() -> Result<()> {
+fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_drill_sends_none() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let receivers = Receivers::start()?;
     let sink = Sink::start()?;
@@ -153,7 +159,7 @@ fn restored_cluster_holds_notifications_until_samples_arrive_and_a_drill_sends_n
         let is_recorded = node.http_get("/api/v1/notification_log")?.1.contains("Outage");
         Ok(outage_notification("/original", "firing").filter(|_| is_recorded))
     })?;
-    run_tsdb(&["backup", &server_flag(&original), &location])?;
+    run_tsdb_command(&["backup", &format_server_url_flag(&original), &location])?;
     drop(original);
 
     run_restore(&dir.path().join("copy"), &[&location])?;

@@ -93,19 +93,19 @@ impl History {
 
     /// Starts a node, writes the history and waits until it is sealed into day files. `flags` must
     /// select two shards.
-    pub(crate) fn start_sealed_node(&self, data: &Path, flags: &[&str]) -> Result<Node> {
+    pub(crate) fn start_node_with_day_files(&self, data: &Path, flags: &[&str]) -> Result<Node> {
         let node = Node::start(data, flags)?;
         self.write_samples(&node)?;
-        // Restart the node, so that it seals the days at once instead of waiting for further
-        // delayed samples.
+        // Restart the node, so that it writes the past days to day files at once instead of waiting
+        // for further delayed samples.
         node.stop()?;
         let mut node = Node::start(data, flags)?;
-        wait_until_sealed(&mut node, data, 2 * self.days as usize)?;
+        wait_for_day_file_count(&mut node, data, 2 * self.days as usize)?;
         Ok(node)
     }
 
     /// Deletes the samples of one target in the `nth` ten-minute interval of the first day.
-    pub(crate) fn delete_interval(&self, node: &Node, nth: i64) -> Result<()> {
+    pub(crate) fn delete_ten_minutes_of_samples(&self, node: &Node, nth: i64) -> Result<()> {
         let start = self.start / 1000 + nth * 600;
         let selector = percent_encode("{instance='host-1'}");
         post_json(
@@ -131,7 +131,7 @@ impl History {
         QUERIES.iter().map(result).collect()
     }
 
-    pub(crate) fn check_query_results(&self, node: &Node, expected: &[Value]) -> Result<()> {
+    pub(crate) fn verify_query_results_unchanged(&self, node: &Node, expected: &[Value]) -> Result<()> {
         for ((found, expected), (query, _)) in self.run_range_queries(node)?.iter().zip(expected).zip(QUERIES)
         {
             ensure!(found == expected, "{query}: {expected} became {found}");
@@ -181,7 +181,7 @@ pub(crate) fn has_data_format_3(data: &Path) -> Result<bool> {
 }
 
 /// Waits until the node has exactly `files` day files and uses all of them.
-pub(crate) fn wait_until_sealed(node: &mut Node, data: &Path, files: usize) -> Result<()> {
+pub(crate) fn wait_for_day_file_count(node: &mut Node, data: &Path, files: usize) -> Result<()> {
     node.poll_until_some(CLUSTER_TIMEOUT, "the days are sealed", |node| {
         let names = day_file_names(data);
         let sizes =

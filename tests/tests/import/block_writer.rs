@@ -28,7 +28,7 @@ fn put_with_checksum(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// Appends the chunks to `segment`, and their positions to the `entry` of their series.
-fn put_chunks(entry: &mut Vec<u8>, segment: &mut Vec<u8>, parts: &[Vec<(i64, f64)>]) {
+fn encode_series_chunks(entry: &mut Vec<u8>, segment: &mut Vec<u8>, parts: &[Vec<(i64, f64)>]) {
     let mut chunks = Vec::new();
     for samples in parts {
         let (timestamps, values) = samples.iter().copied().unzip();
@@ -73,7 +73,7 @@ pub(crate) fn write_block(bucket: &Path, external: &Value, series: &[BlockSeries
             put_uvarint(&mut entry, symbol_count.into());
             symbol_count += 1;
         }
-        put_chunks(&mut entry, &mut segment, chunks);
+        encode_series_chunks(&mut entry, &mut segment, chunks);
         entries.push(entry);
     }
 

@@ -31,7 +31,11 @@ impl Migration {
         (0..count).map(|step| (self.start_ms + offset + step * interval, 1.0)).collect()
     }
 
-    fn add_block(&self, external_labels: &Value, series: &[BlockSeries<'_>]) -> Result<PathBuf> {
+    fn write_thanos_block_to_bucket(
+        &self,
+        external_labels: &Value,
+        series: &[BlockSeries<'_>],
+    ) -> Result<PathBuf> {
         write_block(&self.dir.path().join("bucket"), external_labels, series)
     }
 
@@ -49,7 +53,9 @@ impl Migration {
                 blocks.entry(period(&part[0])).or_default().push((name, vec![part.to_vec()]));
             }
         }
-        blocks.values().try_for_each(|series| self.add_block(external_labels, series).map(drop))
+        blocks
+            .values()
+            .try_for_each(|series| self.write_thanos_block_to_bucket(external_labels, series).map(drop))
     }
 
     /// Imports the bucket into `tenant`, which must then have exactly the `expected` series and
@@ -98,7 +104,7 @@ fn replica_labels_inside_series_are_merged_unless_they_are_ambiguous() -> Result
             ("lag{replica='a'}", a.clone()),
             ("lag{replica='b'}", b.clone()),
         ];
-        migration.add_block(&json!({"receive_replica": receiver}), &series)?;
+        migration.write_thanos_block_to_bucket(&json!({"receive_replica": receiver}), &series)?;
     }
 
     migration.import_and_check_series("a", &[], 1, "may name a replica", &[])?;
@@ -127,7 +133,7 @@ fn replica_labels_inside_series_are_merged_unless_they_are_ambiguous() -> Result
 fn thanos_receive_tenants_are_imported_one_at_a_time() -> Result<()> {
     let migration = Migration::new("")?;
     for tenant in ["shop", "payroll"] {
-        migration.add_block(
+        migration.write_thanos_block_to_bucket(
             &json!({"tenant_id": tenant}),
             &[(tenant, vec![migration.evenly_spaced_samples(0, MINUTE, 10)])],
         )?;
@@ -149,8 +155,8 @@ fn series_with_equal_labels_collide_only_if_their_time_ranges_overlap() -> Resul
         ("renamed", early),
         ("renamed{cluster='eu'}", late),
     ];
-    migration.add_block(&json!({"cluster": "eu"}), &eu_series)?;
-    migration.add_block(
+    migration.write_thanos_block_to_bucket(&json!({"cluster": "eu"}), &eu_series)?;
+    migration.write_thanos_block_to_bucket(
         &json!({"cluster": "us"}),
         &[("both{cluster='db'}", shifted.clone()), ("one{cluster='eu'}", shifted)],
     )?;
@@ -192,7 +198,7 @@ fn merging_replicas_duplicates_no_sparse_samples_and_fills_failed_scrapes() -> R
             ("slower", samples_every(90 * MINUTE)),
             ("slowest", samples_every(6 * HOUR)),
         ];
-        migration.add_block(
+        migration.write_thanos_block_to_bucket(
             &json!({"replica": replica.to_string()}),
             &series.map(|(name, samples)| (name, vec![samples])),
         )?;
@@ -212,7 +218,10 @@ fn overlapping_chunks_are_merged_and_conflicts_are_reported() -> Result<()> {
     let migration = Migration::new("")?;
     let chunks = [10, 10, 0, 15].map(|minute| migration.evenly_spaced_samples(minute * MINUTE, MINUTE, 10));
     let conflicting = [1.0, 2.0].map(|value| vec![(migration.start_ms, value)]);
-    migration.add_block(&json!({}), &[("repeated", chunks.into()), ("conflicting", conflicting.into())])?;
+    migration.write_thanos_block_to_bucket(
+        &json!({}),
+        &[("repeated", chunks.into()), ("conflicting", conflicting.into())],
+    )?;
 
     migration.import_and_check_series("a", &["--match=repeated"], 0, "", &[("repeated", 25)])?;
     migration.import_and_check_series(
@@ -231,7 +240,7 @@ fn import_with_samples_past_retention_is_never_reported_as_verified() -> Result<
         migration.evenly_spaced_samples(-2400 * HOUR, MINUTE, 10),
         migration.evenly_spaced_samples(0, MINUTE, 10),
     ];
-    migration.add_block(&json!({}), &[("slo", chunks.clone()), ("other", chunks)])?;
+    migration.write_thanos_block_to_bucket(&json!({}), &[("slo", chunks.clone()), ("other", chunks)])?;
 
     migration.import_and_check_series("a", &[], 1, "samples of other{} before", &[])?;
     migration.import_and_check_series("b", &["--match=slo"], 1, "Nothing was written", &[])?;
@@ -364,12 +373,14 @@ fn filling_a_gap_from_the_other_replica_creates_no_counter_reset() -> Result<()>
 }
 
 #[test]
-fn a_replica_label_of_a_target_is_not_merged() -> Result<()> {
+fn series_with_a_non_ha_replica_label_are_not_merged() -> Result<()> {
     let migration = Migration::new("isobar: {ha: {enabled: true, replica_label: replica}}")?;
     let current = migration.evenly_spaced_samples(0, MINUTE, 10);
     let lagging = current.iter().map(|(timestamp, _)| (*timestamp, 900.0)).collect();
-    migration
-        .add_block(&json!({}), &[("lag{replica='1'}", vec![current]), ("lag{replica='2'}", vec![lagging])])?;
+    migration.write_thanos_block_to_bucket(
+        &json!({}),
+        &[("lag{replica='1'}", vec![current]), ("lag{replica='2'}", vec![lagging])],
+    )?;
 
     migration.import_and_check_series("a", &[], 1, "not replicas of an HA pair", &[])?;
     migration.import_and_check_series(
@@ -401,14 +412,14 @@ fn skipped_blocks_are_never_reported_as_verified() -> Result<()> {
     let series = [("up", vec![migration.evenly_spaced_samples(0, MINUTE, 10)])];
     let check =
         |code: i32, text: &str| migration.import_and_check_series("a", &[], code, text, &[("up", 10)]);
-    let imported = migration.add_block(&json!({"replica": "a"}), &series)?;
+    let imported = migration.write_thanos_block_to_bucket(&json!({"replica": "a"}), &series)?;
 
     let nested = migration.dir.path().join("bucket/us");
     write_block(&nested.join("prefix"), &json!({}), &series)?;
     check(4, "import each on its own: us")?;
     std::fs::remove_dir_all(nested)?;
 
-    let other = migration.add_block(&json!({"replica": "b"}), &series)?;
+    let other = migration.write_thanos_block_to_bucket(&json!({"replica": "b"}), &series)?;
     edit_block_meta(&other, |meta| meta["thanos"]["downsample"] = json!({"resolution": 300_000}))?;
     check(4, "raw blocks do NOT cover")?;
 
@@ -450,7 +461,8 @@ fn all_samples_are_kept_when_thanos_receivers_hold_parts_of_a_series() -> Result
         .map(|seconds| seconds.map(|second| (migration.start_ms + second * 1000, 1.0)).to_vec());
     for (receiver, (moved, spread)) in moved.into_iter().zip(spread).enumerate() {
         let external = json!({"receive_replica": receiver.to_string()});
-        migration.add_block(&external, &[("moved", vec![moved]), ("spread", vec![spread])])?;
+        migration
+            .write_thanos_block_to_bucket(&external, &[("moved", vec![moved]), ("spread", vec![spread])])?;
     }
 
     migration.import_and_check_series("a", &[], 0, "", &[("moved", 60), ("spread", 6)])

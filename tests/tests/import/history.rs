@@ -167,7 +167,7 @@ pub(crate) fn send_history(address: &str, start: i64, job: &str, steps: Range<i6
 
 /// Reads all samples stored in Prometheus. Restores -0 in the series `special`: the response turns
 /// it into 0, a value that this series never has.
-pub(crate) fn read_prometheus_contents(prometheus: &Prometheus) -> Result<SamplesBySeries> {
+pub(crate) fn read_all_prometheus_samples(prometheus: &Prometheus) -> Result<SamplesBySeries> {
     let mut contents = support::read_all_samples(&prometheus.address, None)?;
     let special = contents.iter_mut().filter(|(labels, _)| labels.metric_name() == "special");
     for bits in
@@ -196,7 +196,7 @@ pub(crate) fn prometheus_with_blocks(binary: &str, dir: &Path, start: i64) -> Re
     for (number, (flags, job, steps)) in parts.into_iter().enumerate() {
         let prometheus = Prometheus::start(binary, &dir.join(number.to_string()), "", flags)?;
         send_history(&prometheus.address, start, job, steps)?;
-        for block in list_subdirectories(&prometheus.take_snapshot()?)? {
+        for block in list_subdirectories(&prometheus.take_tsdb_snapshot()?)? {
             std::fs::rename(&block, data.join(block.file_name().context("a name")?))?;
         }
     }
@@ -219,7 +219,7 @@ pub(crate) fn prometheus_with_blocks(binary: &str, dir: &Path, start: i64) -> Re
         ))?;
     }
 
-    let snapshot = prometheus.take_snapshot()?;
+    let snapshot = prometheus.take_tsdb_snapshot()?;
 
     let mut encodings = BTreeSet::new();
     let mut tombstones = 0;

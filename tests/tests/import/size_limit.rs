@@ -31,7 +31,7 @@ fn import_stops_near_the_size_limit_and_resumes_after_it_is_raised() -> Result<(
 }
 
 #[test]
-fn size_limit_is_suspended_if_sealing_grows_imported_data_beyond_it() -> Result<()> {
+fn retention_size_limit_is_suspended_if_imported_day_files_exceed_it() -> Result<()> {
     const SERIES: u64 = 300;
     const DAYS: i64 = 10;
 

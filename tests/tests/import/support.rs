@@ -26,7 +26,7 @@ pub(crate) fn recent_midnight_ms() -> i64 {
 /// Returns the path of `prometheus` or `promtool`, or `None` if the test must be skipped.
 pub(crate) fn prometheus3_binary_or_skip(name: &str) -> Option<String> {
     let found = prometheus3_binary(name);
-    tests::can_run_tier("peers", found.clone().err()).then(|| found.ok()).flatten()
+    tests::has_test_prerequisites("peers", found.clone().err()).then(|| found.ok()).flatten()
 }
 
 /// Polls until `is_reached` returns true. The iteration limit only detects a hang.
@@ -114,7 +114,7 @@ impl Prometheus {
         Ok(if body.is_empty() { Value::Null } else { serde_json::from_slice(&body)? })
     }
 
-    pub(crate) fn take_snapshot(&self) -> Result<PathBuf> {
+    pub(crate) fn take_tsdb_snapshot(&self) -> Result<PathBuf> {
         Ok(self
             .data
             .join("snapshots")
@@ -188,7 +188,8 @@ pub(crate) type SamplesBySeries = BTreeMap<Labels, BTreeMap<i64, SampleBits>>;
 /// importer's chunk decoders is involved.
 pub(crate) fn fetch_remote_read_response(address: &str, tenant: Option<&str>) -> Result<Vec<u8>> {
     let match_all = [Matcher::new("__name__", MatchOp::Regex, ".+")?];
-    let request = formats::remote_read::encode_request(TimeRange::closed(0, 1 << 50), &match_all)?;
+    let request =
+        formats::remote_read::encode_request(TimeRange::from_inclusive_bounds(0, 1 << 50), &match_all)?;
     let headers: Vec<_> = tenant.map(|tenant| ("X-Scope-OrgID", tenant)).into_iter().collect();
     let (status, body) =
         Client::new(address).fetch_status_and_body("POST", "/api/v1/read", &headers, &request)?;
@@ -206,7 +207,11 @@ pub(crate) fn read_all_samples(address: &str, tenant: Option<&str>) -> Result<Sa
         let floats =
             floats.iter().map(|sample| (sample.timestamp, SampleBits::Float(sample.value.to_bits())));
         let samples: BTreeMap<_, _> = floats
-            .chain(histograms.iter().map(|(timestamp, histogram)| (*timestamp, histogram_bits(histogram))))
+            .chain(
+                histograms
+                    .iter()
+                    .map(|(timestamp, histogram)| (*timestamp, encode_histogram_for_comparison(histogram))),
+            )
             .collect();
         if !samples.is_empty() {
             contents.insert(batch.series_labels(series, &mut LabelsBuilder::new())?, samples);
@@ -217,7 +222,7 @@ pub(crate) fn read_all_samples(address: &str, tenant: Option<&str>) -> Result<Sa
 
 /// Encodes a histogram for comparison. Only the gauge reset hint is kept, because each store
 /// derives the other hints from its own chunk boundaries.
-fn histogram_bits(histogram: &Histogram) -> SampleBits {
+fn encode_histogram_for_comparison(histogram: &Histogram) -> SampleBits {
     if histogram.is_stale() {
         return SampleBits::Float(STALE_NAN_BITS);
     }

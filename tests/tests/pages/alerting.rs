@@ -208,7 +208,7 @@ fn check_notification_links(browser: &mut Browser, node: &Node) -> Result<()> {
 
 #[test]
 fn alerting_pages_work() -> Result<()> {
-    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
+    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 

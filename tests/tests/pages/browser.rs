@@ -41,7 +41,7 @@ impl Drop for Browser {
 }
 
 /// Returns the reason that Chromium is unavailable, or `None` if it runs.
-pub(crate) fn unavailable_reason() -> Option<String> {
+pub(crate) fn chromium_unavailable_reason() -> Option<String> {
     Command::new("chromium").arg("--version").output().err().map(|e| format!("chromium does not run: {e}"))
 }
 
@@ -240,7 +240,7 @@ impl Browser {
 
     /// Returns the window coordinates of a point in an element. `element` is a JavaScript
     /// expression, and `fraction` is relative to the element's width and height.
-    fn point_in_element(&mut self, element: &str, fraction: (f64, f64)) -> Result<(f64, f64)> {
+    fn coordinates_in_element(&mut self, element: &str, fraction: (f64, f64)) -> Result<(f64, f64)> {
         self.wait_for_js(element)?;
         // Content that is still loading can move the element, so wait until its position is stable.
         let script = format!(
@@ -255,14 +255,14 @@ impl Browser {
 
     /// Moves the mouse over an element.
     pub(crate) fn hover_over_element(&mut self, element: &str, fraction: (f64, f64)) -> Result<()> {
-        let position = self.point_in_element(element, fraction)?;
+        let position = self.coordinates_in_element(element, fraction)?;
         self.send_mouse_event("mouseMoved", position, 0)
     }
 
     /// Clicks the element that a JavaScript expression evaluates to. `modifiers` is [`CTRL`], or 0
     /// for no modifier keys.
     pub(crate) fn click_element(&mut self, element: &str, modifiers: u64) -> Result<()> {
-        let position = self.point_in_element(element, (0.5, 0.5))?;
+        let position = self.coordinates_in_element(element, (0.5, 0.5))?;
         ["mouseMoved", "mousePressed", "mouseReleased"]
             .iter()
             .try_for_each(|kind| self.send_mouse_event(kind, position, modifiers))
@@ -270,8 +270,8 @@ impl Browser {
 
     /// Drags the mouse across an element, between two fractions of its width.
     pub(crate) fn drag_across(&mut self, element: &str, from: f64, to: f64) -> Result<()> {
-        let from = self.point_in_element(element, (from, 0.5))?;
-        let to = self.point_in_element(element, (to, 0.5))?;
+        let from = self.coordinates_in_element(element, (from, 0.5))?;
+        let to = self.coordinates_in_element(element, (to, 0.5))?;
         let steps = [("mouseMoved", from), ("mousePressed", from), ("mouseMoved", to), ("mouseReleased", to)];
         steps.iter().try_for_each(|(kind, at)| self.send_mouse_event(kind, *at, 0))
     }

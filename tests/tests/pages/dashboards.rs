@@ -25,7 +25,7 @@ const SLO: &str = "{version: prometheus/v1, service: api, slos: [{name: errors, 
   error_query: 'rate(lost_total[{{.window}}])', total_query: 'rate(gone_total[{{.window}}])'}}}]}";
 
 /// Returns half an hour of series that are constant or grow at a constant rate.
-fn dashboard_series(end: i64) -> Vec<Series> {
+fn build_dashboard_test_series(end: i64) -> Vec<Series> {
     let series = |name, job, label, start: f64, per_second: f64| {
         let mut labels = [("__name__", name), ("job", job), label];
         labels.sort_unstable();
@@ -157,7 +157,12 @@ fn check_dashboard_state_in_url(browser: &mut Browser, range: &str) -> Result<()
     browser.set_viewport(1280, 1600)
 }
 
-fn check_query_export(browser: &mut Browser, node: &Node, dir: &Path, range: &str) -> Result<()> {
+fn check_queries_export_as_dashboard(
+    browser: &mut Browser,
+    node: &Node,
+    dir: &Path,
+    range: &str,
+) -> Result<()> {
     open_and_check_page(
         browser,
         node,
@@ -176,7 +181,7 @@ fn check_query_export(browser: &mut Browser, node: &Node, dir: &Path, range: &st
     expect_tooltip_text(browser, "sum(demo", "3072")
 }
 
-fn check_golden_signals(browser: &mut Browser, node: &Node, range: &str) -> Result<()> {
+fn check_service_and_metric_dashboards(browser: &mut Browser, node: &Node, range: &str) -> Result<()> {
     for job in ["otel", "rpc", "mapped", "micrometer", "api"] {
         open_and_check_page(
             browser,
@@ -208,7 +213,7 @@ fn check_golden_signals(browser: &mut Browser, node: &Node, range: &str) -> Resu
 
 #[test]
 fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
-    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
+    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 
@@ -218,7 +223,13 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
     let mut node = Node::start(&dir.path().join("data"), &[&write_config(dir.path(), CONFIG)?])?;
     let end = SystemClock::new().now_ms();
     ensure!(
-        send_write_request(&mut node.client(), Version::V2, None, &encode_v2(&dashboard_series(end)))?.status
+        send_write_request(
+            &mut node.client(),
+            Version::V2,
+            None,
+            &encode_v2(&build_dashboard_test_series(end))
+        )?
+        .status
             == 204
     );
     let range = format!("from={}&to={end}", end - 600_000);
@@ -227,8 +238,8 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
     browser.set_viewport(1280, 1600)?;
     check_dashboard_panels(&mut browser, &node, &range)?;
     check_dashboard_state_in_url(&mut browser, &range)?;
-    check_query_export(&mut browser, &node, dir.path(), &range)?;
-    check_golden_signals(&mut browser, &node, &range)?;
+    check_queries_export_as_dashboard(&mut browser, &node, dir.path(), &range)?;
+    check_service_and_metric_dashboards(&mut browser, &node, &range)?;
 
     browser.set_viewport(1280, 3000)?;
     for uid in ["isobar-overview", "isobar-queries", "isobar-writes"] {

@@ -76,7 +76,7 @@ fn query_stats_and_usage_span_all_nodes_but_hide_other_tenants() -> Result<()> {
     Ok(())
 }
 
-fn check_alert_filters(browser: &mut Browser, node: &Node) -> Result<()> {
+fn check_alerts_page_filters(browser: &mut Browser, node: &Node) -> Result<()> {
     for path in [
         "alerts?search=severity%3Dcritical",
         "alerts?search=payments+severity!~i.*",
@@ -90,7 +90,7 @@ fn check_alert_filters(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.wait_for_js(&first_element("a[href='manual?page=operate/runbooks.md#isobarnodedown']")).map(drop)
 }
 
-fn check_completion_and_explain(browser: &mut Browser, node: &Node) -> Result<()> {
+fn check_query_autocomplete_and_explain_tab(browser: &mut Browser, node: &Node) -> Result<()> {
     open_and_check_page(browser, node, "graph", &["Execute"])?;
     browser.press_key(" ", CTRL)?;
     browser.wait_for_js("document.querySelector('[role=option]').textContent.startsWith('up')")?;
@@ -133,7 +133,7 @@ fn check_manual_links(browser: &mut Browser, node: &Node) -> Result<()> {
 
 #[test]
 fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
-    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
+    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 
@@ -174,9 +174,9 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
         &["1 job, 1 target", "\": failed to connect: Connection refused (nothing listens on that port)"],
     )?;
     open_and_check_page(&mut browser, &node, "tsdb-status", &["Samples per second", " free of "])?;
-    check_completion_and_explain(&mut browser, &node)?;
+    check_query_autocomplete_and_explain_tab(&mut browser, &node)?;
     check_manual_links(&mut browser, &node)?;
-    check_alert_filters(&mut browser, &node)?;
+    check_alerts_page_filters(&mut browser, &node)?;
 
     write_config(dir.path(), &format!("{common}isobar: {{alertmanager_file: am.yml}}"))?;
     node.send_signal("HUP")?;
@@ -187,7 +187,7 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
         "routing?labels=severity%3Dcritical,team%3Ddb",
         &["Receivers: pager, db"],
     )?;
-    check_alert_filters(&mut browser, &node)?;
+    check_alerts_page_filters(&mut browser, &node)?;
 
     write_config(dir.path(), "rule_file: []")?;
     node.send_signal("HUP")?;

@@ -10,7 +10,7 @@ use super::{element_with_text, open_and_check_page, write_config};
 
 #[test]
 fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
-    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
+    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 

@@ -9,7 +9,7 @@ use super::browser::{self, Browser};
 
 /// Returns the test cases: the input frames, the transformation, its options, and the name and
 /// values of each resulting field.
-fn transformation_cases() -> Vec<(Value, &'static str, Value, Value)> {
+fn dashboard_transformation_test_cases() -> Vec<(Value, &'static str, Value, Value)> {
     let hosts = json!([
         {"name": "host", "type": "string", "values": ["a", "b", "c"]},
         {"name": "zone", "type": "string", "values": ["x", "y", "x"]},
@@ -94,7 +94,7 @@ fn transformation_cases() -> Vec<(Value, &'static str, Value, Value)> {
 
 #[test]
 fn transformations_return_the_expected_fields() -> Result<()> {
-    if !tests::can_run_tier("browser", browser::unavailable_reason()) {
+    if !tests::has_test_prerequisites("browser", browser::chromium_unavailable_reason()) {
         return Ok(());
     }
 
@@ -106,7 +106,7 @@ fn transformations_return_the_expected_fields() -> Result<()> {
         "performance.getEntriesByType('resource').find(({ name }) => name.includes('/transform.js'))?.name",
     )?;
 
-    for (frames, id, options, expected) in transformation_cases() {
+    for (frames, id, options, expected) in dashboard_transformation_test_cases() {
         let steps = json!([{"id": id, "options": options}]);
         let result = browser.eval_js(&format!(
             "import({module}).then(({{ transformer }}) => transformer({steps})({frames})

@@ -8,7 +8,7 @@ use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::peer::{debian_prometheus, start_prometheus};
 use tests::sink::start_mock_server;
 use tests::wire::WriteRequest;
@@ -18,7 +18,7 @@ use super::{instant_query_path, region_config_entry, start_frontend, write_to_ad
 #[test]
 fn external_labels_of_a_prometheus_behave_like_other_labels() -> Result<()> {
     let binary = debian_prometheus();
-    if !can_run_tier("peers", binary.as_ref().err().cloned()) {
+    if !has_test_prerequisites("peers", binary.as_ref().err().cloned()) {
         return Ok(());
     }
 

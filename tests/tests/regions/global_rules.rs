@@ -12,8 +12,8 @@ use tests::receivers::Receivers;
 use tests::wire::WriteRequest;
 
 use super::{
-    REGIONS, TIMEOUT, instant_query_path, metric_value, region_config_entry, request_json, silence_matching,
-    start_standalone_frontend, write_to_node,
+    REGIONS, TIMEOUT, build_silence_json, instant_query_path, metric_value, region_config_entry,
+    request_json, start_standalone_frontend, write_to_node,
 };
 
 const STRICT_RULES: &str = "groups: [{name: strict, rules: [
@@ -191,7 +191,7 @@ fn series_recorded_by_two_regions_are_counted_once() -> Result<()> {
         "",
         "POST",
         "/api/v2/silences?all_regions=true",
-        &silence_matching(&[("job", "a")]),
+        &build_silence_json(&[("job", "a")]),
     )?;
     ensure!(report["regions"] == json!(["ap", "eu", "us"]), "{report}");
 
@@ -249,13 +249,18 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
     wait_until(&mut us, "us is the standby", roles_are_settled)?;
 
     ensure!(
-        request_json(&eu, "", "POST", "/api/v2/silences", &silence_matching(&[("job", "muted")]))?.0 == 200
+        request_json(&eu, "", "POST", "/api/v2/silences", &build_silence_json(&[("job", "muted")]))?.0 == 200
     );
     // A silence for the maintenance of one region mutes no global alert.
     ensure!(
-        request_json(&frontend, "", "POST", "/api/v2/silences", &silence_matching(&[("__region__", "eu")]))?
-            .0
-            == 200
+        request_json(
+            &frontend,
+            "",
+            "POST",
+            "/api/v2/silences",
+            &build_silence_json(&[("__region__", "eu")])
+        )?
+        .0 == 200
     );
     write_errors_sample(&[&ap, &eu, &us], "a", 2.0, 0)?;
     federation.wait_for_notifications(&mut us, ("strict", "firing"), [1, 0])?;
@@ -266,7 +271,7 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
     ensure!(federation.notification_counts("a", "firing") == [1, 0]);
 
     for link in LINKS_BETWEEN_EU_AND_US {
-        federation.proxy.set_both_directions(
+        federation.proxy.set_link_faults_in_both_directions(
             LinkEnd::Client,
             LinkEnd::Node(link),
             &LinkCondition::fully_blocked(),
@@ -290,7 +295,7 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
     ensure!(fetch_strict_alert_rule(&us)?["state"] == "firing");
 
     let (_, report) =
-        request_json(&frontend, "", "POST", "/api/v2/silences", &silence_matching(&[("job", "c")]))?;
+        request_json(&frontend, "", "POST", "/api/v2/silences", &build_silence_json(&[("job", "c")]))?;
     ensure!(
         report["regions"] == json!(["ap", "us"]) && report["missingRegions"] == json!(["eu"]),
         "{report}"

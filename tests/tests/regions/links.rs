@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tests::node::Node;
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::random_query::{QueryGenerator, Random, random_series};
-use tests::remote_write::{encode_v1, series_from_source};
+use tests::remote_write::{encode_v1, memory_source_to_remote_write_series};
 
 use super::{
     REGIONS, TIMEOUT, instant_query_path, region_config_entry, region_write_body, start_frontend,
@@ -40,7 +40,8 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
     let mut regions = Vec::new();
     for (index, (name, _)) in REGIONS.into_iter().enumerate() {
         let node = start(name)?;
-        let mut region_series = series_from_source(&random_series(&mut Random::new(index as u64 + 1)))?;
+        let mut region_series =
+            memory_source_to_remote_write_series(&random_series(&mut Random::new(index as u64 + 1)))?;
         region_series.retain(|series| series.histograms.is_empty());
         write_to_node(&node, &tests::wire::compress_snappy(&encode_v1(&region_series)))?;
         // The reference store uses the label `__region`: unlike `__region__` it may be stored, and
@@ -50,7 +51,7 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
             .for_each(|series| series.labels = series.labels.with_label("__region", name));
         write_to_node(&reference, &tests::wire::compress_snappy(&encode_v1(&region_series)))?;
         regions.push(region_config_entry(name, &put_node_behind_proxy(&proxy, index, &node)?, ""));
-        proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(index), &links[index]);
+        proxy.set_link_faults_in_both_directions(LinkEnd::Client, LinkEnd::Node(index), &links[index]);
         nodes.push(node);
     }
 
@@ -82,9 +83,10 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
     });
     ensure!(non_empty? > 60, "most queries return no series");
     ensure!(
-        proxy.total_counters().delayed_bytes > 0 && proxy.total_counters().rate_limited_bytes > 0,
+        proxy.total_traffic_counters().delayed_bytes > 0
+            && proxy.total_traffic_counters().rate_limited_bytes > 0,
         "{:?}",
-        proxy.total_counters()
+        proxy.total_traffic_counters()
     );
     Ok(())
 }
@@ -119,12 +121,20 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after
             .parse()?)
     };
 
-    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(0), &LinkCondition::fully_blocked());
+    proxy.set_link_faults_in_both_directions(
+        LinkEnd::Client,
+        LinkEnd::Node(0),
+        &LinkCondition::fully_blocked(),
+    );
     ensure!(frontend.query_value("count(mem{__region__='eu'})", None)? == Some(20.0));
     ensure!(counter_value(&frontend, "isobar_region_hedges_total{region=\"eu\"}")? > 0);
     proxy.heal_links();
 
-    proxy.set_both_directions(LinkEnd::Client, LinkEnd::Node(2), &LinkCondition::fully_blocked());
+    proxy.set_link_faults_in_both_directions(
+        LinkEnd::Client,
+        LinkEnd::Node(2),
+        &LinkCondition::fully_blocked(),
+    );
     // A join takes two round trips, but waits for the unreachable region only once.
     let join = instant_query_path("count(mem * on () group_left () count(mem))") + "&partial_response=true";
     let response = frontend.client().send_request("GET", &join, &[], &[])?;

@@ -33,7 +33,7 @@ fn request_as_tenant(node: &Node, method: &str, path: &str, tenant: Option<&str>
 }
 
 /// Starts a node whose configuration `make_config` derives from the node's own address.
-fn start_self_referencing_node(dir: &Path, make_config: impl Fn(&str) -> String) -> Result<Node> {
+fn start_node_configured_with_own_address(dir: &Path, make_config: impl Fn(&str) -> String) -> Result<Node> {
     let file = dir.join("itself.yml");
     std::fs::write(&file, "")?;
     let flags =
@@ -54,7 +54,7 @@ fn deletions_rules_and_backfills_stay_in_the_local_region() -> Result<()> {
          {alert: There, expr: \"orders{__region__='us'}\"}]}]",
     )?;
     // Without `--region`, the node determines its own region from the configured endpoints.
-    let mut eu = start_self_referencing_node(dir.path(), |own_address| {
+    let mut eu = start_node_configured_with_own_address(dir.path(), |own_address| {
         let regions =
             [region_config_entry("eu", own_address, ""), region_config_entry("us", &us.address, "")]
                 .join(", ");
@@ -174,7 +174,7 @@ fn a_region_with_two_clusters_and_a_cluster_in_two_regions_are_errors() -> Resul
 #[test]
 fn an_isobar_frontend_configured_as_a_prometheus_region_is_an_error() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let self_referencing = start_self_referencing_node(dir.path(), |own_address| {
+    let self_referencing = start_node_configured_with_own_address(dir.path(), |own_address| {
         format!(
             "isobar: {{federation: {{regions: [{}]}}}}",
             region_config_entry("old", own_address, "kind: prometheus")

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::node::Node;
 use tests::peer::{ChildGuard, prometheus3_binary, start_prometheus};
 use tests::wire::WriteRequest;
@@ -27,7 +27,7 @@ struct Prometheus {
 
 fn prometheus_binary() -> Option<String> {
     let binary = prometheus3_binary("prometheus");
-    can_run_tier("peers", binary.as_ref().err().cloned()).then(|| binary.ok()).flatten()
+    has_test_prerequisites("peers", binary.as_ref().err().cloned()).then(|| binary.ok()).flatten()
 }
 
 fn start_configured_prometheus(binary: &str, dir: &Path, config: &str) -> Result<Prometheus> {
@@ -40,7 +40,12 @@ fn start_configured_prometheus(binary: &str, dir: &Path, config: &str) -> Result
 /// Writes a counter that grows by 10 per second for each target, omitting the scrapes in the
 /// target's gap. The server's clock is `skew_ms` behind, and its scrapes are delayed by half of
 /// `skew_ms`.
-fn write_counters(server: &Prometheus, start_ms: i64, skew_ms: i64, gaps: [Range<i64>; 2]) -> Result<()> {
+fn write_counter_series_with_gaps(
+    server: &Prometheus,
+    start_ms: i64,
+    skew_ms: i64,
+    gaps: [Range<i64>; 2],
+) -> Result<()> {
     let mut request = WriteRequest::default();
     for (instance, gap) in ["one", "two"].into_iter().zip(gaps) {
         let times = (0..SCRAPES).filter(|n| !gap.contains(n)).map(|n| n * INTERVAL_MS + skew_ms / 2);
@@ -52,7 +57,7 @@ fn write_counters(server: &Prometheus, start_ms: i64, skew_ms: i64, gaps: [Range
     write_to_address(&server.address, &request.compressed_body())
 }
 
-fn ha_pair_region_entry(a: &Prometheus, b: &Prometheus) -> String {
+fn ha_pair_region_config_yaml(a: &Prometheus, b: &Prometheus) -> String {
     format!(
         "{{name: eu, kind: prometheus, hedge_after: 20s, timeout: 1m, endpoints: ['http://{}', 'http://{}']}}",
         a.address, b.address
@@ -76,8 +81,8 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
 
     // Between scrapes 60 and 80, replica `a` misses one target and replica `b` misses the other.
     let start_s = SystemClock::new().now_ms() / 1_000 - SCRAPES * 15;
-    write_counters(&a, start_s * 1_000, 0, [40..80, 120..160])?;
-    write_counters(&b, start_s * 1_000, 2_000, [0..0, 60..100])?;
+    write_counter_series_with_gaps(&a, start_s * 1_000, 0, [40..80, 120..160])?;
+    write_counter_series_with_gaps(&b, start_s * 1_000, 2_000, [0..0, 60..100])?;
 
     let replica_regions = [
         region_config_entry("a", &a.address, "kind: prometheus"),
@@ -93,7 +98,7 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
         &dir.path().join("unused"),
         &["--role=query", &format!("--config.file={}", file.display())],
     )?;
-    let pair_frontend = start_standalone_frontend(dir.path(), &[ha_pair_region_entry(&a, &b)], &[])?;
+    let pair_frontend = start_standalone_frontend(dir.path(), &[ha_pair_region_config_yaml(&a, &b)], &[])?;
 
     let times = format!("start={}&end={}&step=20", start_s + 300, start_s + 2_900);
     for frontend in [&pair_frontend, &replicas_frontend] {
@@ -158,7 +163,7 @@ fn aggregations_merge_both_ha_replicas_and_keep_a_targets_own_replica_label() ->
     };
     let servers = [replica(0, 20..28)?, replica(1, 8..16)?];
     let frontend =
-        start_standalone_frontend(dir.path(), &[ha_pair_region_entry(&servers[0], &servers[1])], &[])?;
+        start_standalone_frontend(dir.path(), &[ha_pair_region_config_yaml(&servers[0], &servers[1])], &[])?;
 
     for (query, expected) in [
         ("min(min_over_time(probe_success[10m]))", 0.0),
@@ -209,7 +214,7 @@ remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true, filter_external
     };
     let servers = [replica("0", true)?, replica("1", true)?];
     let frontend =
-        start_standalone_frontend(dir.path(), &[ha_pair_region_entry(&servers[0], &servers[1])], &[])?;
+        start_standalone_frontend(dir.path(), &[ha_pair_region_config_yaml(&servers[0], &servers[1])], &[])?;
 
     for (query, expected) in [
         ("sum(lag)", "30"),
@@ -234,7 +239,7 @@ remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true, filter_external
     // labels intact.
     let servers = [replica("0", false)?, replica("1", false)?];
     let frontend =
-        start_standalone_frontend(dir.path(), &[ha_pair_region_entry(&servers[0], &servers[1])], &[])?;
+        start_standalone_frontend(dir.path(), &[ha_pair_region_config_yaml(&servers[0], &servers[1])], &[])?;
     for (query, expected) in [("sum(archived)", 20.0), ("sum(both)", 30.0), ("sum(plain)", 10.0)] {
         ensure!(frontend.query_value(query, None)? == Some(expected), "{query}");
     }
@@ -289,7 +294,7 @@ fn misconfigured_regions_are_errors_and_warnings_are_forwarded() -> Result<()> {
 
     let duplicate_regions = ["a", "b"].map(|name| region_config_entry(name, &eu.address, "kind: prometheus"));
     for (regions, error) in [
-        (&[ha_pair_region_entry(&eu, &archive)][..], "are not replicas"),
+        (&[ha_pair_region_config_yaml(&eu, &archive)][..], "are not replicas"),
         (&duplicate_regions, "the same cluster as region"),
     ] {
         let (status, body) =

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::can_run_tier;
+use tests::has_test_prerequisites;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::sink::start_mock_server;
 
@@ -50,7 +50,7 @@ fn is_approximately_equal(a: &Value, b: &Value) -> bool {
 #[test]
 fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
     let binary = prometheus3_binary("prometheus");
-    let (true, Ok(binary)) = (can_run_tier("peers", binary.as_ref().err().cloned()), binary) else {
+    let (true, Ok(binary)) = (has_test_prerequisites("peers", binary.as_ref().err().cloned()), binary) else {
         return Ok(());
     };
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tests::node::Node;
 
 use super::{
-    REGIONS, TIMEOUT, region_config_entry, region_write_body, request_json, silence_matching,
+    REGIONS, TIMEOUT, build_silence_json, region_config_entry, region_write_body, request_json,
     start_single_node, start_standalone_frontend, write_frontend_config, write_to_node,
 };
 
@@ -85,8 +85,8 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
                 .collect())
         };
 
-        ensure!(post(&silence_matching(&[("alertname", "Down"), ("__region__", "nowhere")]))?.0 == 404);
-        post(&silence_matching(&[("alertname", "Down"), ("__region__", "eu")]))?;
+        ensure!(post(&build_silence_json(&[("alertname", "Down"), ("__region__", "nowhere")]))?.0 == 404);
+        post(&build_silence_json(&[("alertname", "Down"), ("__region__", "eu")]))?;
         ensure!(unsilenced_regions()? == json!(["us"]));
 
         let mut silence = list(node, "a", "silences?expired=false")?.remove(0);
@@ -108,7 +108,7 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
     }
 
     eu.kill()?;
-    let post = |pairs| request_json(&outer, "a", "POST", "/api/v2/silences", &silence_matching(pairs));
+    let post = |pairs| request_json(&outer, "a", "POST", "/api/v2/silences", &build_silence_json(pairs));
     ensure!(post(&[("alertname", "Down")])?.1["missingRegions"] == json!(["eu"]));
     ensure!(post(&[("__region__", "eu")])?.0 == 503);
     Ok(())
@@ -135,7 +135,7 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
     };
     let create = |node: &Node| -> Result<String> {
         let (_, report) =
-            request_json(node, "", "POST", "/api/v2/silences", &silence_matching(&[("job", "db")]))?;
+            request_json(node, "", "POST", "/api/v2/silences", &build_silence_json(&[("job", "db")]))?;
         Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("an ID")?))
     };
 
@@ -218,7 +218,7 @@ fn a_silence_is_listed_with_its_scope_and_keeps_it_when_edited_or_recreated() ->
         (&za, ("alertname", "E"), &["__scope__=global", "__region__=za"]),
         (&frontend, ("alertname", "E"), &[]),
     ] {
-        let mut silence = create(node, &silence_matching(&[matcher]))?;
+        let mut silence = create(node, &build_silence_json(&[matcher]))?;
         let format_matcher = |entry: &Value| format!("{}={}", entry["name"], entry["value"]).replace('"', "");
         let shown: Vec<_> =
             silence["matchers"].as_array().context("matchers")?[1..].iter().map(format_matcher).collect();

@@ -13,12 +13,14 @@ use tests::node::Node;
 use tests::oracle::Writer;
 use tests::remote_write::{self, Series, Version, encode_v1};
 
-use super::{NodeSite, create_node_sites, wait_for_blocking_reason, write_sample_rounds};
+use super::{
+    NodeSite, allocate_node_dirs_and_addresses, wait_for_blocking_reason, write_until_requests_acknowledged,
+};
 
 #[test]
 fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_node_sites(dir.path(), &["a", "b", "c"])?;
+    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
     let old_secret = "the old secret of the cluster\n";
     let new_secret = "the new secret of the cluster, a longer one\n";
     let secret_file = |site: &NodeSite| dir.path().join(format!("secret-{}", site.name));
@@ -30,13 +32,13 @@ fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
     }
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     let mut writer = Writer::new(1, 60);
-    write_sample_rounds(&mut writer, &nodes[0].address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &nodes[0].address, 5)?;
 
     for text in [format!("{old_secret}\n{new_secret}"), new_secret.to_owned()] {
         for (site, node) in sites.iter().zip(&mut nodes) {
             std::fs::write(secret_file(site), &text)?;
             node.wait_for_log("reloaded the cluster secret file")?;
-            write_sample_rounds(&mut writer, &node.address, 5)?;
+            write_until_requests_acknowledged(&mut writer, &node.address, 5)?;
         }
     }
 
@@ -95,7 +97,7 @@ impl CertificateAuthority {
 #[test]
 fn an_expiring_certificate_is_reported_until_it_is_renewed() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_node_sites(dir.path(), &["a", "b", "c"])?;
+    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
     let authority = CertificateAuthority::new()?;
     let mut nodes = Vec::new();
     for (site, days) in sites.iter().zip([1000, 12, 1000]) {
@@ -146,7 +148,7 @@ fn an_expiring_certificate_is_reported_until_it_is_renewed() -> Result<()> {
 #[test]
 fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let sites = create_node_sites(dir.path(), &["a", "b", "c"])?;
+    let sites = allocate_node_dirs_and_addresses(dir.path(), &["a", "b", "c"])?;
     let authority = CertificateAuthority::new()?;
     let mut nodes = Vec::new();
     for site in &sites {
@@ -184,7 +186,7 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
 
     let mut writer = Writer::new(1, 60);
     for node in [&nodes[0], &nodes[2]] {
-        write_sample_rounds(&mut writer, &node.address, 5)?;
+        write_until_requests_acknowledged(&mut writer, &node.address, 5)?;
         writer.check_stored_samples(node)?;
     }
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the status reports the broken connections", |node| {
@@ -193,7 +195,7 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
 
     authority.write_node_certificate(dir.path(), "b", 1000)?;
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "b leads a shard again", b_leads_a_shard)?;
-    write_sample_rounds(&mut writer, &nodes[1].address, 5)?;
+    write_until_requests_acknowledged(&mut writer, &nodes[1].address, 5)?;
     writer.check_stored_samples(&nodes[1])?;
     Ok(())
 }

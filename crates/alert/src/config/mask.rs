@@ -54,8 +54,8 @@ impl<'n> MaskedYamlWriter<'n> {
                     let name = key.scalar_text().unwrap_or_default();
                     let is_secret =
                         is_secret || !self.is_in_routing_section() && is_secret_key(name, &self.path);
-                    self.start_line(indent);
-                    self.out.push_str(&format_key(key));
+                    self.start_indented_yaml_line(indent);
+                    self.out.push_str(&format_yaml_key(key));
                     self.out.push(':');
                     self.path.push(name);
                     let is_list = matches!(value.kind, Kind::List(_));
@@ -65,7 +65,7 @@ impl<'n> MaskedYamlWriter<'n> {
             }
             Kind::List(items) if !items.is_empty() => {
                 for item in items {
-                    self.start_line(indent);
+                    self.start_indented_yaml_line(indent);
                     self.out.push_str("- ");
                     match item.kind {
                         // Write a null route as an empty mapping, because amtool crashes on a null
@@ -76,14 +76,14 @@ impl<'n> MaskedYamlWriter<'n> {
                 }
             }
             _ => {
-                let text = self.format_scalar(node, is_secret);
+                let text = self.format_masked_yaml_scalar(node, is_secret);
                 let space = if self.out.ends_with(':') { " " } else { "" };
                 self.out.extend([space, text.as_str(), "\n"]);
             }
         }
     }
 
-    fn format_scalar(&self, node: &Node, is_secret: bool) -> String {
+    fn format_masked_yaml_scalar(&self, node: &Node, is_secret: bool) -> String {
         // The URL of Slack's API is not masked: it is public, and `update_message` is valid only
         // with it.
         let is_masked = is_secret && !matches!(node.scalar_text(), None | Some("" | SLACK_APP_URL));
@@ -111,7 +111,7 @@ impl<'n> MaskedYamlWriter<'n> {
 
     /// Starts an indented line, except for the first entry of a list item, which stays on the line
     /// of its dash.
-    fn start_line(&mut self, indent: usize) {
+    fn start_indented_yaml_line(&mut self, indent: usize) {
         if self.out.ends_with(':') {
             self.out.push('\n');
         }
@@ -121,7 +121,7 @@ impl<'n> MaskedYamlWriter<'n> {
     }
 }
 
-fn format_key(key: &Node) -> String {
+fn format_yaml_key(key: &Node) -> String {
     let name = key.scalar_text().unwrap_or_default();
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-')

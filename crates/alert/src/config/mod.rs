@@ -91,7 +91,7 @@ impl Config {
     pub fn without_receivers() -> Self {
         Self {
             resolve_timeout: 300_000,
-            route: Route::with_inherited_settings(None, Vec::new()),
+            route: Route::new_inheriting_from_parent(None, Vec::new()),
             inhibit_rules: Vec::new(),
             receivers: BTreeMap::new(),
             receiver_names: Vec::new(),
@@ -113,7 +113,7 @@ impl Config {
     fn from_yaml(root: &Node, dir: &Path) -> Result<Self, ConfigError> {
         let reader = Reader::new(dir);
         let config = read_config(&reader, root);
-        let mut inactive_settings = reader.take_inactive_settings();
+        let mut inactive_settings = reader.take_settings_without_effect();
         let mut seen = BTreeSet::new();
         inactive_settings.retain(|setting| seen.insert(setting.clone()));
         let errors = reader.into_errors();
@@ -226,7 +226,7 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
 
     let mut receivers = BTreeMap::new();
     let mut receiver_names = Vec::new();
-    for item in read_non_null_items(&mut top, "receivers") {
+    for item in read_non_null_list_items(&mut top, "receivers") {
         let receiver = Receiver::read_from_yaml(top.nested_reader(item, "config.plain"), &global);
         if receivers.contains_key(&receiver.name) {
             top.report_error_at(
@@ -250,7 +250,7 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
     let rules = top.read_list("inhibit_rules").unwrap_or_default();
     let inhibit_rules =
         rules.iter().map(|rule| read_inhibit_rule(top.nested_reader(rule, "common.plain"))).collect();
-    let templates = top.read_strings("templates").unwrap_or_default();
+    let templates = top.read_string_list("templates").unwrap_or_default();
     let templates = templates
         .iter()
         .filter(|path| !path.is_empty())
@@ -259,7 +259,7 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
 
     for key in ["tracing", "event_recorder"] {
         if top.take_non_null_value(key).is_some() {
-            reader.record_inactive_setting(key);
+            reader.record_setting_without_effect(key);
         }
     }
     top.report_unknown_keys();
@@ -282,7 +282,7 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
 
 /// Returns the items of the list of named entries (receivers, time intervals) at `key`. Skips null
 /// items, since nothing can refer to them.
-fn read_non_null_items<'n>(top: &mut MappingReader<'n>, key: &str) -> Vec<&'n Node> {
+fn read_non_null_list_items<'n>(top: &mut MappingReader<'n>, key: &str) -> Vec<&'n Node> {
     top.read_list(key).unwrap_or_default().iter().filter(|item| item.kind != Kind::Null).collect()
 }
 
@@ -291,7 +291,7 @@ fn read_time_intervals(top: &mut MappingReader<'_>) -> BTreeMap<String, Vec<Inte
     for (key, description) in
         [("mute_time_intervals", "mute time interval"), ("time_intervals", "time interval")]
     {
-        for item in read_non_null_items(top, key) {
+        for item in read_non_null_list_items(top, key) {
             let mut named = top.nested_reader(item, "config.plain");
             let name = named.read_string("name").unwrap_or_default();
             let times = named.read_list("time_intervals").unwrap_or_default();
@@ -344,7 +344,7 @@ fn read_matchers(
         }
     }
 
-    for text in fields.read_strings(list_key).unwrap_or_default() {
+    for text in fields.read_string_list(list_key).unwrap_or_default() {
         match parse_matchers(&text) {
             Ok(parsed) => matchers.extend(parsed),
             Err(error) => fields.report_error(list_key, error),
@@ -360,7 +360,7 @@ fn read_inhibit_rule(mut fields: MappingReader<'_>) -> InhibitRule {
         name: fields.read_string("name").unwrap_or_default(),
         source: read_matchers(&mut fields, "source_match", "source_match_re", "source_matchers"),
         target: read_matchers(&mut fields, "target_match", "target_match_re", "target_matchers"),
-        equal: fields.read_strings("equal").unwrap_or_default(),
+        equal: fields.read_string_list("equal").unwrap_or_default(),
     };
     if rule.equal.iter().any(String::is_empty) {
         fields.report_error("equal", "invalid label name \"\" in equal list");
@@ -410,7 +410,7 @@ fn read_route(
     intervals: &BTreeMap<String, Vec<Interval>>,
 ) -> Route {
     let matchers = read_matchers(&mut fields, "match", "match_re", "matchers");
-    let mut route = Route::with_inherited_settings(parent, matchers);
+    let mut route = Route::new_inheriting_from_parent(parent, matchers);
     if let Some(name) = fields.read_non_empty_string("receiver") {
         if !receivers.contains_key(&name) {
             fields.report_error(
@@ -421,13 +421,13 @@ fn read_route(
         route.receiver = name;
     }
 
-    read_group_by(&mut fields, &mut route);
+    read_route_group_by_labels(&mut fields, &mut route);
     route.timers = read_group_timers(&mut fields, route.timers);
     for (key, interval_names) in [
         ("mute_time_intervals", &mut route.mute_time_intervals),
         ("active_time_intervals", &mut route.active_time_intervals),
     ] {
-        *interval_names = fields.read_strings(key).unwrap_or_default();
+        *interval_names = fields.read_string_list(key).unwrap_or_default();
         for name in interval_names.iter().filter(|name| !intervals.contains_key(*name)) {
             fields
                 .report_error(key, format!("undefined time interval {} used in route", golang::quote(name)));
@@ -462,8 +462,8 @@ fn read_route(
     route
 }
 
-fn read_group_by(fields: &mut MappingReader<'_>, route: &mut Route) {
-    let Some(names) = fields.read_strings("group_by") else { return };
+fn read_route_group_by_labels(fields: &mut MappingReader<'_>, route: &mut Route) {
+    let Some(names) = fields.read_string_list("group_by") else { return };
     let has_wildcard = names.iter().any(|name| name == "...");
     if has_wildcard && names.iter().any(|name| name != "...") {
         fields.report_error(

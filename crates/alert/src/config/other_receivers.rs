@@ -39,8 +39,8 @@ impl ReceiverGlobals {
                 .read_url("rocketchat_api_url")
                 .unwrap_or_else(|| "https://open.rocket.chat/".into()),
             jira_url: fields.read_url("jira_api_url"),
-            victorops_key: fields.read_secret_source("victorops_api_key", "victorops_api_key_file"),
-            wechat_secret: fields.read_secret_source("wechat_api_secret", "wechat_api_secret_file"),
+            victorops_key: fields.read_inline_or_file_secret("victorops_api_key", "victorops_api_key_file"),
+            wechat_secret: fields.read_inline_or_file_secret("wechat_api_secret", "wechat_api_secret_file"),
             wechat_corp: fields.read_non_empty_string("wechat_api_corp_id"),
             rocketchat_token: read_rocketchat_token(fields, "rocketchat_token"),
             rocketchat_user: read_rocketchat_token(fields, "rocketchat_token_id"),
@@ -62,9 +62,9 @@ pub(super) fn read_pushover_config(
     _: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let user = fields.read_secret_source("user_key", "user_key_file");
+    let user = fields.read_inline_or_file_secret("user_key", "user_key_file");
     let user = require_value(fields, "user_key", user, "one of user_key or user_key_file must be configured");
-    let token = fields.read_secret_source("token", "token_file");
+    let token = fields.read_inline_or_file_secret("token", "token_file");
     let token = require_value(fields, "token", token, "one of token or token_file must be configured");
 
     let html = fields.read_bool("html").unwrap_or(false);
@@ -114,8 +114,9 @@ pub(super) fn read_victorops_config(
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let key =
-        fields.read_secret_source("api_key", "api_key_file").or(global.other_receivers.victorops_key.clone());
+    let key = fields
+        .read_inline_or_file_secret("api_key", "api_key_file")
+        .or(global.other_receivers.victorops_key.clone());
     let key = require_value(fields, "api_key", key, "no global VictorOps API Key set");
 
     let texts = TemplateFields::read_with_defaults(
@@ -169,7 +170,7 @@ pub(super) fn read_wechat_config(
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
     let secret = fields
-        .read_secret_source("api_secret", "api_secret_file")
+        .read_inline_or_file_secret("api_secret", "api_secret_file")
         .or(global.other_receivers.wechat_secret.clone());
     let missing = "no global Wechat Api Secret set either inline or in a file";
     let secret = require_value(fields, "api_secret", secret, missing);
@@ -223,7 +224,7 @@ pub(super) fn read_incidentio_config(
     let url = fields.read_secret_url("url", "url_file");
     let url = require_value(fields, "url", url, "one of url or url_file must be configured");
 
-    let token = fields.read_secret_source("alert_source_token", "alert_source_token_file");
+    let token = fields.read_inline_or_file_secret("alert_source_token", "alert_source_token_file");
     match (fields.has_authorization(), &token) {
         (true, Some(_)) => fields.report_error(
             "alert_source_token",
@@ -235,7 +236,7 @@ pub(super) fn read_incidentio_config(
             "alert_source_token",
             "at least one of alert_source_token, alert_source_token_file or http_config.authorization must be configured",
         ),
-        (false, Some(_)) => options.http.remove_keys(&AUTHORIZATION_KEYS),
+        (false, Some(_)) => options.http.remove_http_config_keys(&AUTHORIZATION_KEYS),
         _ => {}
     }
 
@@ -262,7 +263,7 @@ fn read_mattermost_fields(fields: &mut MappingReader<'_>) -> Vec<SlackField> {
 
 /// Reads a Rocket.Chat token. Unlike other secrets, an empty one counts as set.
 fn read_rocketchat_token(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
-    let source = fields.read_secret_source(key, &format!("{key}_file"));
+    let source = fields.read_inline_or_file_secret(key, &format!("{key}_file"));
     source.or_else(|| fields.take_non_null_value(key).map(|_| Source::Inline(http_client::Secret::default())))
 }
 
@@ -272,14 +273,14 @@ pub(super) fn read_rocketchat_config(
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
     let user = fields
-        .read_secret_source("token_id", "token_id_file")
+        .read_inline_or_file_secret("token_id", "token_id_file")
         .or(global.other_receivers.rocketchat_user.clone())
         .or_else(|| read_rocketchat_token(fields, "token_id"));
     let missing = "no global Rocketchat TokenID set either inline or in a file";
     let user = require_value(fields, "token_id", user, missing);
 
     let token = fields
-        .read_secret_source("token", "token_file")
+        .read_inline_or_file_secret("token", "token_file")
         .or(global.other_receivers.rocketchat_token.clone())
         .or_else(|| read_rocketchat_token(fields, "token"));
     let missing = "no global Rocketchat Token set either inline or in a file";
@@ -459,8 +460,8 @@ pub(super) fn read_jira_config(
     if !matches!(kind.as_str(), "auto" | "cloud" | "datacenter") {
         fields.report_error("api_type", "unknown api_type on jira_config, must be auto, cloud or datacenter");
     }
-    let labels = fields.read_strings("labels").unwrap_or_default();
-    labels.iter().for_each(|label| fields.check_template("labels", "labels", label));
+    let labels = fields.read_string_list("labels").unwrap_or_default();
+    labels.iter().for_each(|label| fields.warn_if_template_invalid("labels", "labels", label));
 
     let url = url?;
     let host = url.split("://").nth(1).and_then(|rest| rest.split('/').next()).unwrap_or_default().to_owned();
@@ -506,13 +507,13 @@ pub(super) fn read_sns_config(
     let sigv4 = fields.take_non_null_value("sigv4");
     options.http.enable_sigv4(sigv4);
     if sigv4.is_some_and(|sigv4| sigv4.get("service_name").is_some()) {
-        fields.reader.record_inactive_setting("sns_configs: sigv4.service_name");
+        fields.reader.record_setting_without_effect("sns_configs: sigv4.service_name");
     }
     // These HTTP authentication settings have no effect, because the SigV4 signature occupies the
     // Authorization header.
     for key in ["basic_auth", "authorization", "oauth2", "bearer_token", "bearer_token_file"] {
         if fields.take_non_null_value("http_config").is_some_and(|http| http.get(key).is_some()) {
-            fields.reader.record_inactive_setting(format!("sns_configs: http_config.{key}"));
+            fields.reader.record_setting_without_effect(format!("sns_configs: http_config.{key}"));
         }
     }
 

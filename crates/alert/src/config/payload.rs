@@ -40,7 +40,7 @@ impl Payload {
                 Value::any_map(entries)
             }
             _ => {
-                fields.check_template(key, key, node.scalar_text().unwrap_or_default());
+                fields.warn_if_template_invalid(key, key, node.scalar_text().unwrap_or_default());
                 node.to_value()
             }
         })
@@ -48,7 +48,7 @@ impl Payload {
 
     /// Reads a mapping whose top-level keys are treated as strings, whatever their YAML type.
     pub(super) fn read_payload_map(fields: &mut MappingReader<'_>, key: &str) -> BTreeMap<String, Self> {
-        let pairs = fields.read_pairs(key).iter();
+        let pairs = fields.read_key_value_pairs(key).iter();
         pairs
             .map(|(name, value)| {
                 (name.scalar_text().unwrap_or_default().to_owned(), Self::read_from_yaml(fields, key, value))

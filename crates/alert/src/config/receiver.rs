@@ -28,33 +28,35 @@ impl HttpConfigYaml {
     pub(super) fn read_from_yaml(fields: &mut MappingReader<'_>, key: &str) -> Self {
         let dir = &fields.reader.dir;
         Self(
-            fields.take_non_null_value(key).map(|node| SecretYaml(resolve_paths(node, dir).to_flow_yaml())),
+            fields
+                .take_non_null_value(key)
+                .map(|node| SecretYaml(resolve_relative_file_paths(node, dir).to_flow_yaml())),
             None,
         )
     }
 
-    pub(super) fn or_global_config(self, global: &Self) -> Self {
+    pub(super) fn or_global_http_config(self, global: &Self) -> Self {
         if self.0.is_some() { self } else { global.clone() }
     }
 
     /// Returns the top-level keys and values of the `http_config`. Its text was generated from a
     /// YAML tree, so it always parses.
-    fn parse_top_level_entries(&self) -> Option<Vec<(Node, Node)>> {
+    fn parse_top_level_yaml_pairs(&self) -> Option<Vec<(Node, Node)>> {
         match golang::yaml::parse(self.http_config_yaml()).ok()?.kind {
             Kind::Map(pairs) => Some(pairs),
             _ => None,
         }
     }
 
-    fn set_top_level_entries(&mut self, pairs: Vec<(Node, Node)>) {
+    fn set_top_level_yaml_pairs(&mut self, pairs: Vec<(Node, Node)>) {
         self.0 = Some(SecretYaml(Node { kind: Kind::Map(pairs), line: 0, column: 0 }.to_flow_yaml()));
     }
 
-    pub(super) fn remove_keys(&mut self, keys: &[&str]) {
-        let Some(mut pairs) = self.parse_top_level_entries() else { return };
+    pub(super) fn remove_http_config_keys(&mut self, keys: &[&str]) {
+        let Some(mut pairs) = self.parse_top_level_yaml_pairs() else { return };
         if pairs.extract_if(.., |(key, _)| keys.contains(&key.scalar_text().unwrap_or_default())).count() > 0
         {
-            self.set_top_level_entries(pairs);
+            self.set_top_level_yaml_pairs(pairs);
         }
     }
 
@@ -63,12 +65,12 @@ impl HttpConfigYaml {
         let is_set =
             |(key, value): &(Node, Node), name| key.scalar_text() == Some(name) && value.kind != Kind::Null;
         let Some(proxy) =
-            global.parse_top_level_entries().into_iter().flatten().find(|pair| is_set(pair, "proxy_url"))
+            global.parse_top_level_yaml_pairs().into_iter().flatten().find(|pair| is_set(pair, "proxy_url"))
         else {
             return;
         };
 
-        let Some(mut pairs) = self.parse_top_level_entries() else { return };
+        let Some(mut pairs) = self.parse_top_level_yaml_pairs() else { return };
         let is_on = |value: &Node| matches!(value.kind, Kind::Bool(true, _));
         if !pairs
             .iter()
@@ -76,7 +78,7 @@ impl HttpConfigYaml {
         {
             pairs.retain(|(key, _)| key.scalar_text() != Some("proxy_url"));
             pairs.push(proxy);
-            self.set_top_level_entries(pairs);
+            self.set_top_level_yaml_pairs(pairs);
         }
     }
 
@@ -98,7 +100,7 @@ impl HttpConfigYaml {
 }
 
 /// Returns `node` with its file paths resolved against the configuration directory `dir`.
-fn resolve_paths(node: &Node, dir: &Path) -> Node {
+fn resolve_relative_file_paths(node: &Node, dir: &Path) -> Node {
     let resolve = |value: &Node| match &value.kind {
         Kind::Text(path) if !path.is_empty() => {
             Node { kind: Kind::Text(dir.join(path).to_string_lossy().into_owned()), ..value.clone() }
@@ -114,7 +116,7 @@ fn resolve_paths(node: &Node, dir: &Path) -> Node {
                         Node { kind: Kind::List(paths.iter().map(resolve).collect()), ..value.clone() }
                     }
                     (key, Kind::Text(_)) if key.ends_with("_file") => resolve(value),
-                    _ => resolve_paths(value, dir),
+                    _ => resolve_relative_file_paths(value, dir),
                 };
                 (name.clone(), value)
             };
@@ -217,7 +219,7 @@ pub struct Slack {
     pub fields: Vec<SlackField>,
     /// The buttons below the Slack message.
     pub actions: Vec<SlackAction>,
-    /// Whether channel and user names become links.
+    /// Whether channel and user names in the Slack message become links.
     pub link_names: bool,
     /// The fields that Slack formats as markup.
     pub mrkdwn_in: Vec<String>,
@@ -279,7 +281,7 @@ pub struct Email {
     pub secret: Option<Source>,
     /// The authorization identity for the SMTP authentication mechanism PLAIN.
     pub identity: String,
-    /// The templates of additional headers, by header name.
+    /// The templates of additional email headers, by header name.
     pub headers: BTreeMap<String, String>,
     /// Whether delivery fails if the server does not offer STARTTLS.
     pub require_tls: bool,
@@ -298,7 +300,7 @@ pub enum EmailThreading {
     Off,
     /// All emails of a group form one thread.
     ByGroup,
-    /// The emails of a group form one thread per day.
+    /// The emails of an alert group form one thread per day.
     Daily,
 }
 
@@ -324,7 +326,7 @@ pub struct Telegram {
     pub thread_id: i64,
     /// The template for the text of the Telegram message, under the key `message`.
     pub texts: TemplateFields,
-    /// Whether the message is delivered without a sound.
+    /// Whether the Telegram message is delivered without a sound.
     pub silent: bool,
     /// The markup in which Telegram parses the message: `Markdown`, `MarkdownV2`, `HTML` or empty.
     pub parse_mode: String,
@@ -339,7 +341,7 @@ pub struct Opsgenie {
     pub key: Source,
     /// The templates for the keys in `OPSGENIE_TEXTS`.
     pub texts: TemplateFields,
-    /// The templates of the custom details, by name.
+    /// The templates of the Opsgenie alert's custom details, by name.
     pub details: BTreeMap<String, String>,
     /// The templates for `id`, `name`, `username` and `type` of each responder.
     pub responders: Vec<TemplateFields>,
@@ -363,7 +365,7 @@ pub struct Discord {
 /// The settings of a Pushover integration. Durations are in seconds.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Pushover {
-    /// The user key of the recipient.
+    /// The Pushover user key of the recipient.
     pub user: Source,
     /// The API token of the Pushover application.
     pub token: Source,
@@ -371,7 +373,7 @@ pub struct Pushover {
     pub texts: TemplateFields,
     /// Whether Pushover renders the message as HTML.
     pub html: bool,
-    /// Whether the message is displayed in a monospace font.
+    /// Whether the Pushover message is displayed in a monospace font.
     pub monospace: bool,
     /// The interval in seconds at which Pushover repeats an emergency notification until it is
     /// acknowledged.
@@ -385,14 +387,14 @@ pub struct Pushover {
 /// The settings of a VictorOps (Splunk On-Call) integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VictorOps {
-    /// The base URL, to which the API key and the routing key are appended.
+    /// The base URL of the VictorOps API, to which the API key and the routing key are appended.
     pub url: String,
     /// The VictorOps API key.
     pub key: Source,
     /// The templates for `routing_key`, `message_type`, `state_message`, `entity_display_name` and
     /// `monitoring_tool`.
     pub texts: TemplateFields,
-    /// The templates of the custom fields, by name.
+    /// The templates of the VictorOps alert's custom fields, by name.
     pub custom_fields: BTreeMap<String, String>,
 }
 
@@ -436,7 +438,7 @@ pub struct IncidentIo {
     pub url: Source,
     /// The alert source's token, unless `http_config` provides the authorization.
     pub token: Option<Source>,
-    /// The templates of additional metadata, by name.
+    /// The templates of the incident.io alert's additional metadata, by name.
     pub metadata: BTreeMap<String, String>,
     /// The maximum number of alerts in a message; 0 = no limit.
     pub max_alerts: usize,
@@ -471,11 +473,11 @@ pub struct Mattermost {
     pub url: Source,
     /// The templates for `channel`, `username`, `icon_url`, `icon_emoji` and `type`.
     pub texts: TemplateFields,
-    /// The attachment that is sent if `attachments` is empty.
+    /// The Mattermost attachment that is sent if `attachments` is empty.
     pub default_attachment: MattermostAttachment,
     /// The attachments of the Mattermost message, if the configuration lists any.
     pub attachments: Vec<MattermostAttachment>,
-    /// The template of the card that can be opened next to the message.
+    /// The template of the card that can be opened next to the Mattermost message.
     pub card: String,
     /// The Mattermost message priority: its template, whether an acknowledgement is requested, and
     /// whether notifications persist until the message is acknowledged.
@@ -518,7 +520,7 @@ pub struct Jira {
 pub struct JiraText {
     /// The template that renders the Jira issue's summary or description.
     pub template: String,
-    /// Whether the text of an existing issue is updated.
+    /// Whether this text (summary or description) is also updated in an existing Jira issue.
     pub enable_update: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Isobar's additions to alertmanager.yml: fallback receivers, and receivers that may be notified twice.
+//! Isobar's additions to alertmanager.yml: fallback receivers, and the choice of which receivers
+//! may get a duplicate notification.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +37,7 @@ impl Extras {
 impl Config {
     /// Adds Isobar's additional receiver settings to the configuration. Fails if they name an
     /// undefined receiver, or make a receiver its own fallback.
-    pub fn with_extras(self, extras: Extras) -> Result<Self, String> {
+    pub fn with_receiver_extensions(self, extras: Extras) -> Result<Self, String> {
         let referenced =
             extras.fallback.iter().flat_map(|(name, others)| std::iter::once(name).chain(others));
         let unknown: BTreeSet<&String> = referenced

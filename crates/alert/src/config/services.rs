@@ -82,9 +82,10 @@ pub(super) struct GlobalDefaults {
 impl GlobalDefaults {
     pub(super) fn read_from_yaml(mut fields: MappingReader<'_>) -> Self {
         let slack_url = fields.read_secret_url("slack_api_url", "slack_api_url_file");
-        let slack_token = fields.read_secret_source("slack_app_token", "slack_app_token_file");
+        let slack_token = fields.read_inline_or_file_secret("slack_app_token", "slack_app_token_file");
         let slack_app_url = fields.read_url_or_default("slack_app_url", SLACK_APP_URL);
-        // Configurations with an app token in `http_config` set `slack_api_url` to the app URL.
+        // Configurations with a Slack app token in `http_config` set `slack_api_url` to the value
+        // of `slack_app_url`.
         let is_app =
             matches!(&slack_url, Some(Source::Inline(url)) if Some(url.expose()) == slack_app_url.as_deref());
         if slack_url.is_some() && slack_token.is_some() && !is_app {
@@ -113,8 +114,9 @@ impl GlobalDefaults {
             slack_token,
             resolve_timeout,
             http: HttpConfigYaml::read_from_yaml(&mut fields, "http_config"),
-            opsgenie_key: fields.read_secret_source("opsgenie_api_key", "opsgenie_api_key_file"),
-            telegram_token: fields.read_secret_source("telegram_bot_token", "telegram_bot_token_file"),
+            opsgenie_key: fields.read_inline_or_file_secret("opsgenie_api_key", "opsgenie_api_key_file"),
+            telegram_token: fields
+                .read_inline_or_file_secret("telegram_bot_token", "telegram_bot_token_file"),
             smtp: SmtpDefaults::read_from_yaml(&mut fields),
             other_receivers: ReceiverGlobals::read_from_yaml(&mut fields),
         };
@@ -153,7 +155,7 @@ impl IntegrationOptions {
         Self {
             send_resolved: fields.read_bool_or_default("send_resolved", default_send_resolved),
             timeout: None,
-            http: HttpConfigYaml::read_from_yaml(fields, "http_config").or_global_config(&global.http),
+            http: HttpConfigYaml::read_from_yaml(fields, "http_config").or_global_http_config(&global.http),
         }
     }
 }
@@ -254,7 +256,7 @@ fn read_slack_config(
 ) -> Option<Service> {
     options.timeout = fields.read_timeout("timeout");
     let own_url = fields.read_secret_url("api_url", "api_url_file");
-    let own_token = fields.read_secret_source("app_token", "app_token_file");
+    let own_token = fields.read_inline_or_file_secret("app_token", "app_token_file");
     let app_url = read_api_url(fields, "app_url", global.slack_app_url.as_ref(), "Slack App");
     if own_url.is_some() && own_token.is_some() {
         let message = "at most one of api_url/api_url_file & app_token/app_token_file must be configured";
@@ -282,7 +284,7 @@ fn read_slack_config(
         fields.report_error("update_message", message);
     }
     if fields.read_bool_or_default("post_updates_to_thread", false) {
-        fields.reader.record_inactive_setting("slack_configs: post_updates_to_thread");
+        fields.reader.record_setting_without_effect("slack_configs: post_updates_to_thread");
     }
 
     let short = fields.read_bool("short_fields").unwrap_or(false);
@@ -298,7 +300,7 @@ fn read_slack_config(
         }),
         actions: read_list_items(fields, "actions", read_slack_action),
         link_names: fields.read_bool("link_names").unwrap_or(false),
-        mrkdwn_in: fields.read_strings("mrkdwn_in").unwrap_or_default(),
+        mrkdwn_in: fields.read_string_list("mrkdwn_in").unwrap_or_default(),
         url: url?,
         update_message,
     };
@@ -356,8 +358,8 @@ fn read_pagerduty_config(
     options: &mut IntegrationOptions,
 ) -> Option<Service> {
     options.timeout = fields.read_timeout("timeout");
-    let service_key = fields.read_secret_source("service_key", "service_key_file");
-    let routing_key = fields.read_secret_source("routing_key", "routing_key_file");
+    let service_key = fields.read_inline_or_file_secret("service_key", "service_key_file");
+    let routing_key = fields.read_inline_or_file_secret("routing_key", "routing_key_file");
     if service_key.is_none() && routing_key.is_none() {
         fields.report_error("routing_key", "missing service or routing key in PagerDuty config");
     }
@@ -432,7 +434,8 @@ fn read_telegram_config(
     options: &mut IntegrationOptions,
 ) -> Option<Service> {
     options.timeout = fields.read_timeout("timeout");
-    let token = fields.read_secret_source("bot_token", "bot_token_file").or(global.telegram_token.clone());
+    let token =
+        fields.read_inline_or_file_secret("bot_token", "bot_token_file").or(global.telegram_token.clone());
     if token.is_none() {
         fields.report_error("bot_token", "missing bot_token or bot_token_file on telegram_config");
     }
@@ -481,7 +484,7 @@ fn read_opsgenie_config(
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let key = fields.read_secret_source("api_key", "api_key_file").or(global.opsgenie_key.clone());
+    let key = fields.read_inline_or_file_secret("api_key", "api_key_file").or(global.opsgenie_key.clone());
     if key.is_none() {
         fields.report_error("api_key", "no global OpsGenie API Key set either inline or in a file");
     }

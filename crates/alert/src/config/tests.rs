@@ -136,19 +136,19 @@ tracing: {headers: {C: {secrets: [canary]}}}
 }
 
 /// Builds a configuration with the given keys in `global` and in its only receiver.
-fn config_yaml(global: &str, receiver: &str) -> String {
+fn build_config_yaml(global: &str, receiver: &str) -> String {
     format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\nglobal: {{{global}}}\n")
 }
 
-fn parse_integration(global: &str, receiver: &str) -> Integration {
-    let config = Config::parse(&config_yaml(global, receiver), Path::new("/etc/am"));
+fn parse_receiver_integration(global: &str, receiver: &str) -> Integration {
+    let config = Config::parse(&build_config_yaml(global, receiver), Path::new("/etc/am"));
     config.unwrap_or_else(|error| panic!("{receiver}: {error}")).receivers["a"].integrations[0].clone()
 }
 
 fn parse_email_config(global: &str, keys: &str) -> Email {
     let global = format!("smtp_from: g@x, smtp_smarthost: 'g:25', {global}");
     let Service::Email(email) =
-        parse_integration(&global, &format!("email_configs: [{{to: a@x, {keys}}}]")).service
+        parse_receiver_integration(&global, &format!("email_configs: [{{to: a@x, {keys}}}]")).service
     else {
         panic!("{keys}")
     };
@@ -156,22 +156,23 @@ fn parse_email_config(global: &str, keys: &str) -> Email {
 }
 
 #[test]
-fn null_replaces_a_default_with_the_zero_value() {
+fn yaml_null_replaces_a_config_default_with_the_zero_value() {
     assert!(
-        !parse_integration("", "webhook_configs: [{url: 'http://x', send_resolved: null}]").send_resolved
+        !parse_receiver_integration("", "webhook_configs: [{url: 'http://x', send_resolved: null}]")
+            .send_resolved
     );
     assert_eq!(parse_email_config("", "html: null").texts.get("html"), "");
     assert!(!parse_email_config("smtp_require_tls: ~", "").require_tls);
     let telegram =
-        parse_integration("", "telegram_configs: [{bot_token: x, chat_id: 0x10, parse_mode: null}]");
+        parse_receiver_integration("", "telegram_configs: [{bot_token: x, chat_id: 0x10, parse_mode: null}]");
     assert!(matches!(telegram.service, Service::Telegram(telegram) if telegram.parse_mode.is_empty()));
-    let pushover = parse_integration("", "pushover_configs: [{user_key: u, token: t, retry: null}]");
+    let pushover = parse_receiver_integration("", "pushover_configs: [{user_key: u, token: t, retry: null}]");
     assert!(matches!(pushover.service, Service::Pushover(it) if (it.retry, it.expire) == (0, 3600)));
     let jira = "jira_configs: [{api_url: 'http://j', project: p, issue_type: t, summary: null}]";
     assert!(
-        matches!(parse_integration("", jira).service, Service::Jira(jira) if jira.summary.template.is_empty())
+        matches!(parse_receiver_integration("", jira).service, Service::Jira(jira) if jira.summary.template.is_empty())
     );
-    let config = Config::parse(&config_yaml("resolve_timeout: null", ""), Path::new("")).unwrap();
+    let config = Config::parse(&build_config_yaml("resolve_timeout: null", ""), Path::new("")).unwrap();
     assert_eq!((config.resolve_timeout, config.warnings.len()), (0, 1));
 }
 
@@ -204,7 +205,7 @@ fn edge_cases_accepted_by_alertmanager_are_accepted() {
         "rocketchat_configs: [{token: '', token_id: i, fields: [{title: a}], actions: [{iswebview: true}]}]",
         "slack_configs: [{app_token: t, update_message: true, post_updates_to_thread: true, fields: [null]}]",
     ] {
-        parse_integration("", receiver);
+        parse_receiver_integration("", receiver);
     }
 
     for (smarthost, host, port) in
@@ -231,16 +232,17 @@ receivers: [{name: b}, null, {name: a}]\ntime_intervals: [null, {name: t, time_i
 #[test]
 fn an_invalid_inline_template_is_a_warning() {
     let receiver = "slack_configs: [{api_url: 'http://x', title: '{{ nope }}'}]";
-    let warnings = Config::parse(&config_yaml("", receiver), Path::new("")).unwrap().warnings;
+    let warnings = Config::parse(&build_config_yaml("", receiver), Path::new("")).unwrap().warnings;
     assert_eq!(warnings, ["4:48: title will fail to render: template: :1: function \"nope\" not defined"]);
 }
 
 #[test]
 fn teams_and_incidentio_adjust_the_global_http_config() {
     let global = "http_config: {proxy_url: 'http://p', bearer_token: t}";
-    let teams = parse_integration(global, "msteamsv2_configs: [{webhook_url: 'http://x', http_config: {}}]");
+    let teams =
+        parse_receiver_integration(global, "msteamsv2_configs: [{webhook_url: 'http://x', http_config: {}}]");
     let incidentio =
-        parse_integration(global, "incidentio_configs: [{url: 'http://x', alert_source_token: s}]");
+        parse_receiver_integration(global, "incidentio_configs: [{url: 'http://x', alert_source_token: s}]");
     assert_eq!(
         [teams.http.http_config_yaml(), incidentio.http.http_config_yaml()],
         [r#"{"proxy_url": "http://p"}"#; 2]
@@ -250,7 +252,8 @@ fn teams_and_incidentio_adjust_the_global_http_config() {
 #[test]
 fn payloads_omit_keys_that_are_not_strings() {
     let mut root =
-        parse_yaml(&config_yaml("", "webhook_configs: [{url: 'http://x', payload: {a: 1, b: 2}}]")).unwrap();
+        parse_yaml(&build_config_yaml("", "webhook_configs: [{url: 'http://x', payload: {a: 1, b: 2}}]"))
+            .unwrap();
     let webhook =
         &mut get_or_insert_list(&mut get_or_insert_list(&mut root, "receivers")[0], "webhook_configs")[0];
     let Kind::Map(pairs) = &mut mapping_value_mut(webhook, "payload").unwrap().kind else {
@@ -279,7 +282,7 @@ fn alerts_are_routed_to_their_receivers() {
 
 #[test]
 fn errors_match_amtool_messages_and_include_a_position() {
-    let with_receiver = |receiver: &str| config_yaml("", receiver);
+    let with_receiver = |receiver: &str| build_config_yaml("", receiver);
     for (text, expected) in [
         ("", "1:1: no route provided in config"),
         ("route: {receiver: a}", "1:19: undefined receiver \"a\" used in route"),
@@ -301,11 +304,11 @@ fn errors_match_amtool_messages_and_include_a_position() {
         (&with_receiver("webhook_configs: [{url: 'http://x/{{ end }}'}]"), "4:27: invalid template syntax"),
         (&with_receiver("webhook_configs: [null]"), "4:21: missing webhook config"),
         (
-            &config_yaml("pagerduty_url: null", "pagerduty_configs: [{routing_key: k}]"),
+            &build_config_yaml("pagerduty_url: null", "pagerduty_configs: [{routing_key: k}]"),
             "4:23: no global PagerDuty URL set",
         ),
-        (&config_yaml("smtp_smarthost: relay", ""), "5:26: address relay: missing port in address"),
-        (&config_yaml("smtp_tls_config: {min_version: TLS1}", ""), "5:41: unknown TLS version: TLS1"),
+        (&build_config_yaml("smtp_smarthost: relay", ""), "5:26: address relay: missing port in address"),
+        (&build_config_yaml("smtp_tls_config: {min_version: TLS1}", ""), "5:41: unknown TLS version: TLS1"),
         (
             &with_receiver("email_configs: [{tls_config: {insecure: true}}]"),
             "yaml: unmarshal errors:\n  line 4: field insecure not found in type config.plain",

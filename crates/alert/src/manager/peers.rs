@@ -16,7 +16,8 @@ use crate::state::SharedState;
 pub struct GlobalAlerts {
     /// The alert names of the global rules.
     pub names: BTreeSet<String>,
-    /// Whether and how long notifications of global alerts wait for other regions.
+    /// Whether and how long this region defers notifications of multi-region (global) alerts, so
+    /// that another region can send them.
     pub standby: Standby,
 }
 
@@ -39,29 +40,29 @@ pub struct PeerResponse {
 }
 
 impl Alerting {
-    /// Calls `access` with the settings of global alerts, to read or change them under their lock.
-    pub fn with_global_alerts<T>(&self, access: impl FnOnce(&mut GlobalAlerts) -> T) -> T {
+    /// Locks the settings of multi-region (global) alerts and calls `access` with them.
+    pub fn with_global_alerts_locked<T>(&self, access: impl FnOnce(&mut GlobalAlerts) -> T) -> T {
         access(&mut self.shared.global.lock())
     }
 
-    /// Builds the response to a polling region that already has `known_version` of the state.
-    /// Global rules belong to the tenant `owner`.
+    /// Builds the response to another region that polls this region's alerting state and already
+    /// has `known_version` of it. Global rules belong to the tenant `owner`.
     pub async fn respond_to_region_poll(
         &self,
         owner: TenantId,
         known_version: String,
     ) -> Result<PeerResponse, Failure> {
-        let names = self.with_global_alerts(|global| global.names.clone());
+        let names = self.with_global_alerts_locked(|global| global.names.clone());
         let is_operator = self.tenant.is_none();
         if names.is_empty() || self.tenant.as_ref().is_some_and(|tenant| *tenant != owner) {
             return Ok(PeerResponse::default());
         }
 
         let Standby { is_catching_up, complete_here, .. } =
-            self.with_global_alerts(|global| global.standby.clone());
+            self.with_global_alerts_locked(|global| global.standby.clone());
         self.shared
-            .with_core(move |_, core, now| {
-                let state = core.state.state_to_share_with_peers(
+            .with_locked_alerting_state(move |_, core, now| {
+                let state = core.state.global_alerting_state_to_share(
                     &names,
                     |silence| silence.tenant.as_ref().map_or(is_operator, |tenant| tenant == owner.as_str()),
                     now,
@@ -82,20 +83,25 @@ impl Alerting {
 
     /// Returns the time since which this node has held the lease and seen a quorum without
     /// interruption, in ms.
-    pub fn lease_and_quorum_since(&self) -> i64 {
-        self.shared.quorum.lock().uninterrupted_since(self.shared.clock.now_ms())
+    pub fn lease_and_quorum_held_since_ms(&self) -> i64 {
+        self.shared.quorum.lock().quorum_uninterrupted_since(self.shared.clock.now_ms())
     }
 
-    /// Removes the recorded states of global alerts (findings) of all regions other than `regions`.
+    /// Removes the recorded states of global alerts of all regions other than `regions`.
     pub async fn retain_alert_states_of_regions(&self, regions: BTreeSet<String>) -> Result<(), Failure> {
-        self.update_and_persist(move |_, core, _| core.state.retain_peer_alert_states(&regions)).await
+        self.update_and_persist_alerting_state(move |_, core, _| {
+            core.state.retain_peer_alert_states(&regions)
+        })
+        .await
     }
 
     /// Merges another region's notification log, silences and global alert states into this
     /// region's alerting state.
     pub async fn merge_peer_state(&self, region: String, state: Arc<SharedState>) -> Result<(), Failure> {
         match self
-            .update_and_persist(move |_, core, now| core.state.merge_peer_state(&region, &state, now))
+            .update_and_persist_alerting_state(move |_, core, now| {
+                core.state.merge_peer_state(&region, &state, now)
+            })
             .await?
         {
             0 => Ok(()),

@@ -25,12 +25,15 @@ impl Alerting {
     ) -> Result<RegionSilencesResponse, Failure> {
         let tenant = self.tenant.clone();
         let is_owner = tenant.as_ref().is_none_or(|tenant| tenant == owner);
-        let global_alerts =
-            self.with_global_alerts(|global| is_owner.then(|| global.names.clone())).unwrap_or_default();
+        let global_alerts = self
+            .with_global_alerts_locked(|global| is_owner.then(|| global.names.clone()))
+            .unwrap_or_default();
 
         let silences = self
             .shared
-            .with_core(move |_, core, _| core.state.silences_created_by_frontends(tenant.as_ref()))
+            .with_locked_alerting_state(move |_, core, _| {
+                core.state.silences_created_by_frontends(tenant.as_ref())
+            })
             .await;
         let state = RegionSilences { silences, global_alerts };
 
@@ -41,12 +44,13 @@ impl Alerting {
 
     /// Stores each of `silences` that is newer than this region's version. Tries all of them, then
     /// returns the first error.
-    pub async fn repair_silences(&self, silences: Vec<Silence>) -> Result<(), Failure> {
+    pub async fn store_newer_silences(&self, silences: Vec<Silence>) -> Result<(), Failure> {
         let tenant = self.tenant.clone();
         let outcomes: Vec<Result<(), String>> = self
-            .update_and_persist(move |_, core, now| {
-                let repair =
-                    |silence| core.state.repair_silence(silence, tenant.as_ref(), &core.loaded.config, now);
+            .update_and_persist_alerting_state(move |_, core, now| {
+                let repair = |silence| {
+                    core.state.store_silence_if_newer(silence, tenant.as_ref(), &core.loaded.config, now)
+                };
                 silences.into_iter().map(repair).collect()
             })
             .await?;

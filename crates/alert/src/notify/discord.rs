@@ -44,7 +44,7 @@ pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
     }
     let json = response.body_json();
     let retry_after =
-        json.entries().and_then(|entries| entries.get("retry_after")).map(golang::humanize::to_float);
+        json.as_map_entries().and_then(|entries| entries.get("retry_after")).map(golang::humanize::to_float);
     match (decision, retry_after) {
         (RetryDecision::Retry(_, error), Some(Ok(seconds))) if seconds >= 0.0 => {
             // The cast to `i64` saturates, so a huge `retry_after` cannot overflow.

@@ -12,7 +12,7 @@ use crate::template_data::TemplateData;
 /// The maximum size of an incident.io event in bytes.
 const MAX_EVENT_BYTES: usize = 512 << 10;
 
-pub(super) fn build_request(
+pub(super) fn build_incidentio_request(
     incidentio: &IncidentIo,
     context: &MessageContext<'_>,
 ) -> Result<Request, String> {

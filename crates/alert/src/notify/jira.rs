@@ -34,7 +34,10 @@ enum Step {
     Finished,
 }
 
-pub(super) fn build_exchange(jira: &Jira, context: &MessageContext<'_>) -> Result<JiraExchange, String> {
+pub(super) fn build_jira_request_sequence(
+    jira: &Jira,
+    context: &MessageContext<'_>,
+) -> Result<JiraExchange, String> {
     let render = |key: &str, text: &str| {
         context.renderer.render_text(text).map_err(|error| format!("{key} template: {error}"))
     };
@@ -76,7 +79,10 @@ pub(super) fn build_exchange(jira: &Jira, context: &MessageContext<'_>) -> Resul
     for (name, value) in &jira.custom_fields {
         fields.insert(
             name.clone(),
-            context.renderer.render_value(&value.0).map_err(|error| format!("fields: {name}: {error}"))?,
+            context
+                .renderer
+                .render_nested_templates(&value.0)
+                .map_err(|error| format!("fields: {name}: {error}"))?,
         );
     }
 
@@ -117,7 +123,7 @@ pub(super) fn build_exchange(jira: &Jira, context: &MessageContext<'_>) -> Resul
         let text_fields = text_fields.iter().filter(|(.., update)| !is_update || *update);
         let issue_fields =
             standard_fields.iter().cloned().chain(text_fields.map(|(name, value, _)| (*name, value.clone())));
-        let mut issue_fields = json_object(issue_fields).entries().cloned().unwrap_or_default();
+        let mut issue_fields = json_object(issue_fields).as_map_entries().cloned().unwrap_or_default();
         issue_fields.extend(fields.clone());
         json_object([("fields", Value::any_map(issue_fields))])
     };
@@ -134,7 +140,7 @@ pub(super) fn build_exchange(jira: &Jira, context: &MessageContext<'_>) -> Resul
 }
 
 impl JiraExchange {
-    fn build_api_request(
+    fn build_jira_api_request(
         &self,
         path: &str,
         method: &'static str,
@@ -149,19 +155,19 @@ impl JiraExchange {
         Ok(Request { method, url, body, ..self.create.clone() })
     }
 
-    pub(super) fn next_request(
+    pub(super) fn next_jira_request(
         &mut self,
         response: Option<&ServiceResponse>,
     ) -> Result<Option<Request>, RetryDecision> {
         let json = response.map(ServiceResponse::body_json).unwrap_or_default();
         let field = |value: &Value, path: &[&str]| -> Option<Value> {
-            path.iter().try_fold(value.clone(), |value, name| value.entries()?.get(*name).cloned())
+            path.iter().try_fold(value.clone(), |value, name| value.as_map_entries()?.get(*name).cloned())
         };
         let text = |value: &Value, path: &[&str]| -> String {
             field(value, path).as_ref().and_then(Value::as_text).unwrap_or_default().to_owned()
         };
         let find_item = |name: &str, predicate: &dyn Fn(&Value) -> bool| -> Option<Value> {
-            field(&json, &[name])?.items()?.iter().find(|item| predicate(item)).cloned()
+            field(&json, &[name])?.as_list_items()?.iter().find(|item| predicate(item)).cloned()
         };
 
         match std::mem::replace(&mut self.step, Step::Finished) {
@@ -170,7 +176,7 @@ impl JiraExchange {
                 Ok(Some(self.search.clone()))
             }
             // Treating an unparsable response as "no issue found" would create a duplicate issue.
-            Step::SearchSent if json.entries().is_none() => {
+            Step::SearchSent if json.as_map_entries().is_none() => {
                 Err(RetryDecision::Retry(None, "the response to the search for the issue is not JSON".into()))
             }
             Step::SearchSent => {
@@ -194,7 +200,7 @@ impl JiraExchange {
             }
             Step::UpdateSent(key, transition) => {
                 let request =
-                    self.build_api_request(&format!("issue/{key}/transitions"), "GET", &Value::Nil)?;
+                    self.build_jira_api_request(&format!("issue/{key}/transitions"), "GET", &Value::Nil)?;
                 self.step = Step::TransitionsRequested(key, transition);
                 Ok(Some(request))
             }
@@ -206,7 +212,7 @@ impl JiraExchange {
                     )));
                 };
                 let body = json_object([("transition", json_object([("id", text(&found, &["id"]).into())]))]);
-                self.build_api_request(&format!("issue/{key}/transitions"), "POST", &body).map(Some)
+                self.build_jira_api_request(&format!("issue/{key}/transitions"), "POST", &body).map(Some)
             }
             Step::Finished => Ok(None),
         }

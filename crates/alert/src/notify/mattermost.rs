@@ -24,7 +24,10 @@ const ATTACHMENT_KEYS: [&str; 13] = [
     "image_url",
 ];
 
-fn render_attachment(config: &MattermostAttachment, context: &MessageContext<'_>) -> Result<Value, String> {
+fn render_mattermost_attachment(
+    config: &MattermostAttachment,
+    context: &MessageContext<'_>,
+) -> Result<Value, String> {
     let mut pairs = Vec::new();
     for key in ATTACHMENT_KEYS {
         let text =
@@ -58,12 +61,12 @@ pub(super) fn build_request(
     };
 
     let (attachments, message) = match mattermost.attachments.as_slice() {
-        [] => (vec![render_attachment(&mattermost.default_attachment, context)?], String::new()),
+        [] => (vec![render_mattermost_attachment(&mattermost.default_attachment, context)?], String::new()),
         // With explicit attachments, `text` is the message shown above them.
         configured => {
             let attachments = configured
                 .iter()
-                .map(|config| render_attachment(config, context))
+                .map(|config| render_mattermost_attachment(config, context))
                 .collect::<Result<_, _>>()?;
             (attachments, context.renderer.render_text(mattermost.default_attachment.texts.get("text"))?)
         }

@@ -46,7 +46,7 @@ pub struct Request {
     /// A key that is the same for every attempt of one notification, so that a receiver can detect
     /// duplicates.
     pub idempotency_key: String,
-    /// The media type of the body.
+    /// The `Content-Type` of the HTTP request body.
     pub content_type: &'static str,
     /// The encoded request body.
     pub body: String,
@@ -67,17 +67,18 @@ pub enum Message {
 }
 
 impl Message {
-    /// Returns the request that follows `response` (`None` for the first request), or `None` if the
-    /// message is complete. An error ends the attempt with that decision.
-    pub(crate) fn next_request(
+    /// Returns the notification's next HTTP request, given the previous `response` (`None` at
+    /// first), or `None` if the notification is complete. An error ends the delivery attempt with
+    /// that retry decision.
+    pub(crate) fn next_notification_request(
         &mut self,
         response: Option<&ServiceResponse>,
     ) -> Result<Option<Request>, RetryDecision> {
         match self {
             Self::Http(requests) if requests.is_empty() => Ok(None),
             Self::Http(requests) => Ok(Some(requests.remove(0))),
-            Self::Wechat(exchange) => exchange.next_request(response),
-            Self::Jira(exchange) => exchange.next_request(response),
+            Self::Wechat(exchange) => exchange.next_wechat_request(response),
+            Self::Jira(exchange) => exchange.next_jira_request(response),
             Self::Mail(_) => Ok(None),
         }
     }
@@ -94,7 +95,8 @@ pub struct ServiceResponse {
     pub retry_after: String,
     /// The first [`MAX_RESPONSE_BYTES`] bytes of the body.
     pub body: Vec<u8>,
-    /// The credentials that the transport added to the request: the body may repeat them.
+    /// The credentials that were sent with the HTTP request. They are kept because the response
+    /// body may repeat them.
     pub credentials: Vec<Secret>,
 }
 
@@ -105,10 +107,10 @@ pub const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Whether a delivery attempt succeeded and, if not, whether to retry it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RetryDecision {
-    /// The service accepted the message.
+    /// The notification service accepted the message.
     Done,
-    /// The service accepted the message, but the response does not confirm that or a part of the
-    /// message is missing. A retry could duplicate it.
+    /// The notification service accepted the message, but its response does not confirm that, or a
+    /// part of the message is missing. A retry could duplicate the notification.
     Unconfirmed(String),
     /// A temporary error. Holds the retry delay in ms, if the service specified one, and the error.
     Retry(Option<i64>, String),
@@ -186,7 +188,9 @@ pub fn build_message(
         Service::Teams(teams) => single(teams::build_teams_request(teams, &context)),
         Service::Telegram(telegram) => single(telegram::build_telegram_request(telegram, &context)),
         Service::Discord(discord) => single(discord::build_request(discord, &context)),
-        Service::Opsgenie(opsgenie) => opsgenie::build_requests(opsgenie, &context).map(Message::Http),
+        Service::Opsgenie(opsgenie) => {
+            opsgenie::build_opsgenie_requests(opsgenie, &context).map(Message::Http)
+        }
         Service::Email(email) => {
             email::build_email(email, &context).map(|mail| Message::Mail(Box::new(mail)))
         }
@@ -194,15 +198,14 @@ pub fn build_message(
         Service::VictorOps(victorops) => single(victorops::build_victorops_request(victorops, &context)),
         Service::Webex(webex) => single(webex::build_webex_request(webex, &context)),
         Service::OldTeams(teams) => single(teams::build_legacy_teams_request(teams, &context)),
-        Service::IncidentIo(incidentio) => single(incidentio::build_request(incidentio, &context)),
+        Service::IncidentIo(incidentio) => single(incidentio::build_incidentio_request(incidentio, &context)),
         Service::RocketChat(rocketchat) => single(rocketchat::build_request(rocketchat, &context)),
         Service::Mattermost(mattermost) => single(mattermost::build_request(mattermost, &context)),
         Service::Wechat(wechat) => wechat::build_wechat_requests(wechat, &context)
             .map(|exchange| Message::Wechat(Box::new(exchange))),
-        Service::Jira(jira) => {
-            jira::build_exchange(jira, &context).map(|exchange| Message::Jira(Box::new(exchange)))
-        }
-        Service::Sns(sns) => single(sns::build_request(sns, &context)),
+        Service::Jira(jira) => jira::build_jira_request_sequence(jira, &context)
+            .map(|exchange| Message::Jira(Box::new(exchange))),
+        Service::Sns(sns) => single(sns::build_sns_request(sns, &context)),
     }
 }
 
@@ -217,8 +220,8 @@ pub fn classify_response(service: &Service, response: &ServiceResponse) -> Retry
         Service::IncidentIo(_) => classify_by_status(response, &response.error_details()),
         Service::Pushover(_) => pushover::classify_response(response),
         Service::RocketChat(_) => rocketchat::classify_response(response),
-        Service::Wechat(_) => wechat::classify_response(response),
-        Service::Sns(_) => sns::classify_response(response),
+        Service::Wechat(_) => wechat::classify_wechat_response(response),
+        Service::Sns(_) => sns::classify_sns_response(response),
         _ => classify_by_status(response, &response.body_text()),
     }
 }
@@ -243,7 +246,7 @@ impl ServiceResponse {
 
     /// Returns [`RetryDecision::Unconfirmed`] for a 2xx response whose body is not the one that the
     /// service documents.
-    fn unconfirmed_decision(&self) -> RetryDecision {
+    fn classify_as_unconfirmed_delivery(&self) -> RetryDecision {
         RetryDecision::Unconfirmed(format!(
             "unexpected response with status code {}: {}",
             self.status,
@@ -259,9 +262,9 @@ impl ServiceResponse {
     /// Joins the fields `message`, `error` and `errors` of a JSON body into one error text.
     fn error_details(&self) -> String {
         let json = self.body_json();
-        let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
+        let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
         let text = |name: &str| field(name).and_then(Value::as_text).map(str::to_owned);
-        let errors = field("errors").and_then(Value::items).unwrap_or_default();
+        let errors = field("errors").and_then(Value::as_list_items).unwrap_or_default();
         let errors: Vec<&str> = errors.iter().filter_map(Value::as_text).collect();
         let parts = [text("message"), text("error"), Some(errors.join(", "))];
         let parts: Vec<String> = parts.into_iter().flatten().filter(|part| !part.is_empty()).collect();

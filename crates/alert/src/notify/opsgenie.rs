@@ -12,7 +12,7 @@ use crate::config::Opsgenie;
 /// The maximum total length of an Opsgenie alert's details, in characters.
 const MAX_DETAILS_CHARS: usize = 8000;
 
-pub(super) fn build_requests(
+pub(super) fn build_opsgenie_requests(
     opsgenie: &Opsgenie,
     context: &MessageContext<'_>,
 ) -> Result<Vec<Request>, String> {
@@ -77,8 +77,13 @@ fn render_details(
     context: &MessageContext<'_>,
     render: &dyn Fn(&str) -> Result<String, String>,
 ) -> Result<Value, String> {
-    let common =
-        context.renderer.data.field("CommonLabels").and_then(Value::entries).cloned().unwrap_or_default();
+    let common = context
+        .renderer
+        .data
+        .get_struct_field("CommonLabels")
+        .and_then(Value::as_map_entries)
+        .cloned()
+        .unwrap_or_default();
     let to_string_pair =
         |(name, value): (String, Value)| (name, value.as_text().unwrap_or_default().to_owned());
     let mut details: BTreeMap<String, String> = common.into_iter().map(to_string_pair).collect();

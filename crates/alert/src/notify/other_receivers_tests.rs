@@ -33,7 +33,7 @@ fn send_to_mock_service(
     let mut response = None;
     let mut requests = Vec::new();
     loop {
-        let request = match message.next_request(response.as_ref()) {
+        let request = match message.next_notification_request(response.as_ref()) {
             Ok(Some(request)) => request,
             Ok(None) => return (RetryDecision::Done, requests),
             Err(decision) => return (decision, requests),
@@ -303,7 +303,7 @@ fn sns_request_is_a_form_encoded_publish_action() {
         format!("sns_configs: [{{topic_arn: 'arn:aws:sns:x:t.fifo', attributes: {{a: b}}, {sigv4}}}]");
     let (service, message) = build_receiver_message(&receiver, &[alert_with_summary("a", i64::MAX)]);
     let mut message = message.unwrap();
-    let request = message.next_request(None).unwrap().unwrap();
+    let request = message.next_notification_request(None).unwrap().unwrap();
 
     assert!(request.url.is_empty(), "the transport selects the endpoint");
     let pairs = decode_form(&request);
@@ -316,7 +316,7 @@ fn sns_request_is_a_form_encoded_publish_action() {
         assert_eq!(form_value(&pairs, name), expected, "{name}");
     }
     assert!(!form_value(&pairs, "MessageDeduplicationId").is_empty());
-    assert_eq!(message.next_request(None), Ok(None));
+    assert_eq!(message.next_notification_request(None), Ok(None));
 
     let error = "<ErrorResponse><Error><Code>NotFound</Code><Message>Topic does not exist</Message></Error></ErrorResponse>";
     let rejected = RetryDecision::Failed("unexpected status code 404: Topic does not exist".into());

@@ -31,7 +31,7 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
     for (name, value) in &pagerduty.details {
         let value = context
             .renderer
-            .render_value(&value.0)
+            .render_nested_templates(&value.0)
             .map_err(|error| format!("failed to render details: {name}: {error}"))?;
         details.insert(name.clone(), value);
     }
@@ -92,8 +92,14 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
             ("client", render_field("client")?.into()),
             ("client_url", render_field("client_url")?.into()),
             ("payload", payload),
-            ("images", render_images_or_links(context, &pagerduty.images, "src", &["src", "alt", "href"])?),
-            ("links", render_images_or_links(context, &pagerduty.links, "href", &["href", "text"])?),
+            (
+                "images",
+                render_pagerduty_images_or_links(context, &pagerduty.images, "src", &["src", "alt", "href"])?,
+            ),
+            (
+                "links",
+                render_pagerduty_images_or_links(context, &pagerduty.links, "href", &["href", "text"])?,
+            ),
         ]))
     };
 
@@ -110,7 +116,7 @@ pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>)
 }
 
 /// Renders a list of images or links, omitting those whose `required_key` is empty.
-fn render_images_or_links(
+fn render_pagerduty_images_or_links(
     context: &MessageContext<'_>,
     configs: &[TemplateFields],
     required_key: &str,
@@ -135,8 +141,8 @@ pub(super) fn classify_response(pagerduty: &PagerDuty, response: &ServiceRespons
     let mut details = String::new();
     if response.status == 400 {
         let json = response.body_json();
-        let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
-        let errors = field("errors").and_then(Value::items).unwrap_or_default();
+        let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
+        let errors = field("errors").and_then(Value::as_list_items).unwrap_or_default();
         let errors: Vec<&str> = errors.iter().filter_map(Value::as_text).collect();
         details = format!(
             "{}: {}",

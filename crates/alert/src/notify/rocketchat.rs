@@ -70,14 +70,14 @@ pub(super) fn build_request(
 /// message.
 pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
     let json = response.body_json();
-    let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
+    let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
     match (classify_by_status(response, &response.body_text()), field("success")) {
         (RetryDecision::Done, Some(Value::Bool(true))) => RetryDecision::Done,
         (RetryDecision::Done, Some(Value::Bool(false))) => {
             let error = field("error").and_then(Value::as_text).unwrap_or_default();
             RetryDecision::Failed(format!("error response from Rocketchat: {error}"))
         }
-        (RetryDecision::Done, _) => response.unconfirmed_decision(),
+        (RetryDecision::Done, _) => response.classify_as_unconfirmed_delivery(),
         (other, _) => other,
     }
 }

@@ -98,7 +98,7 @@ impl FieldRenderer<'_> {
 /// Returns the rendering mode of Slack's markup fields, which decides whether inserted values are
 /// escaped. Route labels are already rendered, so a `<` in one is trusted as part of the
 /// configuration only if no alert contains a `<`.
-fn select_markup_mode(data: &TemplateData<'_>) -> Mode {
+fn select_slack_escaping_mode(data: &TemplateData<'_>) -> Mode {
     let mut values = data.alerts.iter().flat_map(|alert| {
         alert
             .labels
@@ -171,7 +171,7 @@ fn render_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
 
 pub(super) fn build_request(slack: &Slack, context: &MessageContext<'_>) -> Result<Request, String> {
     let mut renderer =
-        FieldRenderer { context, markup_mode: select_markup_mode(context.data), has_failed: false };
+        FieldRenderer { context, markup_mode: select_slack_escaping_mode(context.data), has_failed: false };
     let mut pairs = vec![("attachments", Value::any_list(vec![render_attachment(slack, &mut renderer)]))];
     pairs.extend(renderer.render_fields(&slack.texts, &["channel", "username", "icon_emoji", "icon_url"]));
     pairs.push((
@@ -214,7 +214,7 @@ pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
     }
 
     let json = response.body_json();
-    let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
+    let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
     match field("ok") {
         Some(Value::Bool(true)) => RetryDecision::Done,
         Some(Value::Bool(false)) => {
@@ -226,14 +226,14 @@ pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
                 _ => RetryDecision::Failed(format!("error response from Slack: {error}")),
             }
         }
-        _ => response.unconfirmed_decision(),
+        _ => response.classify_as_unconfirmed_delivery(),
     }
 }
 
 /// Returns the ID of an accepted Slack message: its channel and timestamp.
 pub(super) fn accepted_message_id(response: &ServiceResponse) -> Option<String> {
     let json = response.body_json();
-    let text = |name: &str| json.entries()?.get(name).and_then(Value::as_text).map(str::to_owned);
+    let text = |name: &str| json.as_map_entries()?.get(name).and_then(Value::as_text).map(str::to_owned);
     Some(format!("{} {}", text("channel")?, text("ts")?))
 }
 
@@ -292,7 +292,7 @@ mod tests {
     fn route_label_mentions_are_escaped_only_if_an_alert_has_an_angle_bracket() {
         let route_labels = [("mention".to_owned(), "<!here>".to_owned())].into();
         let is_escaped = |summary: &str| {
-            let mode = select_markup_mode(&TemplateData {
+            let mode = select_slack_escaping_mode(&TemplateData {
                 receiver: "a",
                 group_labels: &model::Labels::default(),
                 route_labels: &route_labels,
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn failing_field_stops_rendering_but_the_message_is_sent() {
+    fn template_error_stops_rendering_but_the_slack_message_is_sent() {
         let sent = render_message(
             json!({"title": "t", "title_link": "", "text": "before {{ .Nope }} after", "channel": "c"}),
         );

@@ -10,7 +10,7 @@ use crate::config::Sns;
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
 const MAX_SMS_BYTES: usize = 1600;
 
-pub(super) fn build_request(sns: &Sns, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_sns_request(sns: &Sns, context: &MessageContext<'_>) -> Result<Request, String> {
     let render_field = |key: &str| {
         context
             .renderer
@@ -67,7 +67,7 @@ pub(super) fn build_request(sns: &Sns, context: &MessageContext<'_>) -> Result<R
 }
 
 /// Classifies an SNS response. Errors are XML, with their text in the `Message` element.
-pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
+pub(super) fn classify_sns_response(response: &ServiceResponse) -> RetryDecision {
     let text = String::from_utf8_lossy(&response.body).into_owned();
     let message = text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
     classify_by_status(response, message.map_or("", |(message, _)| message))

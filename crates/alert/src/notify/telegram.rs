@@ -73,17 +73,17 @@ pub(super) fn html_to_plain_text(html: &str) -> String {
 /// delay.
 pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
     let json = response.body_json();
-    let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
+    let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
     let description = field("description").and_then(Value::as_text).unwrap_or_default().to_owned();
     match (response.status, field("ok")) {
         (200, Some(Value::Bool(true))) => return RetryDecision::Done,
         (200, Some(Value::Bool(false))) => return RetryDecision::Failed(format!("telegram: {description}")),
-        (200, _) => return response.unconfirmed_decision(),
+        (200, _) => return response.classify_as_unconfirmed_delivery(),
         _ => {}
     }
 
     let retry_after =
-        field("parameters").and_then(Value::entries).and_then(|entries| entries.get("retry_after"));
+        field("parameters").and_then(Value::as_map_entries).and_then(|entries| entries.get("retry_after"));
     match (classify_by_status(response, &description), retry_after) {
         (RetryDecision::Retry(_, error), Some(Value::Int(seconds))) => {
             RetryDecision::Retry(Some(seconds.saturating_mul(1000)), error)

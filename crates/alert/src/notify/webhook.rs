@@ -17,7 +17,7 @@ pub(super) fn build_webhook_request(
     let body = match &webhook.payload {
         Some(payload) => context
             .renderer
-            .render_value(&payload.0)
+            .render_nested_templates(&payload.0)
             .map_err(|error| format!("failed to render custom payload: {error}"))?,
         None => TemplateData { alerts, ..data.clone() }.to_template_value(vec![
             ("", "version", "4".into()),

@@ -61,7 +61,7 @@ pub(super) fn build_wechat_requests(
 }
 
 impl WechatExchange {
-    pub(super) fn next_request(
+    pub(super) fn next_wechat_request(
         &mut self,
         response: Option<&ServiceResponse>,
     ) -> Result<Option<Request>, RetryDecision> {
@@ -71,7 +71,8 @@ impl WechatExchange {
 
         let Some(message) = self.message_request.take() else { return Ok(None) };
         let json = response.map(ServiceResponse::body_json).unwrap_or_default();
-        let token = json.entries().and_then(|entries| entries.get("access_token")).and_then(Value::as_text);
+        let token =
+            json.as_map_entries().and_then(|entries| entries.get("access_token")).and_then(Value::as_text);
         let Some(token) = token.filter(|token| !token.is_empty()) else {
             return Err(RetryDecision::Failed("invalid APISecret for the CorpID".into()));
         };
@@ -82,9 +83,9 @@ impl WechatExchange {
 }
 
 /// Classifies a WeChat response. WeChat reports errors with status 200 and a non-zero `errcode`.
-pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
+pub(super) fn classify_wechat_response(response: &ServiceResponse) -> RetryDecision {
     let json = response.body_json();
-    let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
+    let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
     match (classify_by_status(response, &response.body_text()), field("errcode")) {
         (RetryDecision::Done, Some(Value::Int(code))) if *code != 0 => {
             let error = format!("{code}: {}", field("errmsg").and_then(Value::as_text).unwrap_or_default());

@@ -41,7 +41,8 @@ impl LatestSilences {
     pub fn add_region_silences(&mut self, region: &str, silences: &[Silence], has_tenants: bool) {
         for silence in silences {
             let scope = silence.scope();
-            let is_in_scope = silence.is_copy_from_peer() || scope.regions.iter().any(|name| name == region);
+            let is_in_scope =
+                silence.is_copy_from_peer_region() || scope.regions.iter().any(|name| name == region);
             // Tenants can write any annotation, so the tenant annotation must be verified.
             // Otherwise a tenant could mute the alerts of other tenants.
             let has_valid_tenant = match has_tenants {
@@ -56,7 +57,7 @@ impl LatestSilences {
             if self.0.get(&key).is_none_or(|(_, latest)| latest.updated_at < silence.updated_at) {
                 self.0.insert(
                     key,
-                    (region.to_owned(), Silence { tenant: None, ..silence.revert_global_copy() }),
+                    (region.to_owned(), Silence { tenant: None, ..silence.original_of_copied_silence() }),
                 );
             }
         }
@@ -78,12 +79,12 @@ impl LatestSilences {
         for ((tenant, id), (origin, latest)) in &self.0 {
             let is_in_scope = latest.scope().regions.iter().any(|name| name == region);
             let is_missed = match by_id.get(id) {
-                Some(existing) if existing.is_copy_from_peer() && is_in_scope => {
+                Some(existing) if existing.is_copy_from_peer_region() && is_in_scope => {
                     existing.updated_at <= latest.updated_at
                 }
                 Some(existing) => existing.updated_at < latest.updated_at,
                 None if latest.state_ignoring_schedule(now) == SilenceState::Expired => false,
-                None if latest.may_be_deleted_elsewhere(now) => false,
+                None if latest.may_be_deleted_in_other_regions(now) => false,
                 None => {
                     let has_global_alerts = tenant.as_ref().is_none_or(|tenant| tenant == default_tenant);
                     is_in_scope || has_global_alerts && latest.may_mute_global_alerts(&stored.global_alerts)
@@ -91,7 +92,8 @@ impl LatestSilences {
             };
 
             if is_missed {
-                let silence = if is_in_scope { latest.clone() } else { latest.to_global_copy(origin) };
+                let silence =
+                    if is_in_scope { latest.clone() } else { latest.copy_for_global_alerts_only(origin) };
                 missed.entry(tenant.clone()).or_default().push(silence);
             }
         }

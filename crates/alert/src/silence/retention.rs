@@ -22,17 +22,17 @@ impl Silence {
 
     /// Records that another version of this silence ends at `end`, if other regions may have the
     /// silence.
-    pub(crate) fn extend_latest_end(&mut self, end: i64) {
+    pub(crate) fn extend_latest_end_time(&mut self, end: i64) {
         let mut scope = self.scope();
         if let Some(latest) = &mut scope.latest_end {
             *latest = end.max(self.ends_at).max(*latest);
-            self.set_scope(&scope);
+            self.set_scope_annotation(&scope);
         }
     }
 
     /// Whether a region that lacks this silence may have expired and deleted it. True if the
     /// silence has no `latest_end` and was last updated at least one retention period ago.
-    pub(crate) fn may_be_deleted_elsewhere(&self, now: i64) -> bool {
+    pub(crate) fn may_be_deleted_in_other_regions(&self, now: i64) -> bool {
         self.updated_at + SILENCE_RETENTION_MS <= now && self.scope().latest_end.is_none()
     }
 }

@@ -11,7 +11,7 @@ use model::{Labels, MatchOp, Matcher};
 use serde::{Deserialize, Serialize};
 
 use super::Silence;
-use crate::matcher::{all_matchers_match, matches_value};
+use crate::matcher::{all_matchers_match, matches_label_value};
 use crate::state::COPIED_FROM;
 
 /// The annotation that holds a [`SilenceScope`] as JSON.
@@ -64,7 +64,7 @@ pub fn matcher_for_values(name: &str, values: &[String]) -> Option<Matcher> {
 }
 
 fn excludes_global_alerts(matcher: &Matcher) -> bool {
-    matcher.name() == SCOPE_LABEL && matcher.op() == MatchOp::NotEqual && matcher.value() == GLOBAL
+    matcher.name() == SCOPE_LABEL && matcher.match_op() == MatchOp::NotEqual && matcher.value() == GLOBAL
 }
 
 impl Silence {
@@ -75,20 +75,20 @@ impl Silence {
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
-    pub(super) fn set_scope(&mut self, scope: &SilenceScope) {
+    pub(super) fn set_scope_annotation(&mut self, scope: &SilenceScope) {
         self.annotations.insert(SCOPE_ANNOTATION.to_owned(), serde_json::json!(scope).to_string());
     }
 
     /// Removes the annotations `isobar_scope` and `copied_from_region`. Clients must not set them,
     /// but may have copied them from another silence.
-    pub fn clear_scope(&mut self) {
+    pub fn remove_scope_annotations(&mut self) {
         self.annotations.remove(SCOPE_ANNOTATION);
         self.annotations.remove(COPIED_FROM);
     }
 
     /// Scopes the silence to `regions`. With `source_regions`, it mutes only the global alerts
     /// about those regions.
-    pub fn assign_to_regions(
+    pub fn scope_silence_to_regions(
         &mut self,
         regions: Vec<String>,
         source_regions: Option<Vec<String>>,
@@ -104,7 +104,7 @@ impl Silence {
             latest_end: Some(self.ends_at),
         };
 
-        self.set_scope(&scope);
+        self.set_scope_annotation(&scope);
         if is_restricted {
             self.matchers.extend(Matcher::new(SCOPE_LABEL, MatchOp::NotEqual, GLOBAL));
         }
@@ -113,14 +113,14 @@ impl Silence {
     /// Scopes a silence that is created directly in `region`: it mutes global alerts about other
     /// regions only if its matchers name them explicitly.
     pub fn scope_to_local_region(&mut self, region: &str) {
-        let names_alerts = |matcher: &Matcher| match (matcher.name(), matcher.op()) {
+        let names_alerts = |matcher: &Matcher| match (matcher.name(), matcher.match_op()) {
             (SCOPE_LABEL | SOURCE_REGION_LABEL, _) | ("alertname", MatchOp::Equal) => true,
             // A catch-all regex such as `.+` does not count as naming specific alerts.
-            ("alertname", MatchOp::Regex) => !matches_value(matcher, "?"),
+            ("alertname", MatchOp::Regex) => !matches_label_value(matcher, "?"),
             _ => false,
         };
         let excludes_other_regions = !self.matchers.iter().any(names_alerts);
-        self.set_scope(&SilenceScope {
+        self.set_scope_annotation(&SilenceScope {
             source_regions: excludes_other_regions.then(|| vec![region.to_owned(), String::new()]),
             latest_end: Some(self.ends_at),
             ..SilenceScope::default()
@@ -130,9 +130,9 @@ impl Silence {
     /// Returns the silence as it is sent to other regions that evaluate global rules. If it was
     /// created directly in a region, a matcher on `source_region` repeats its scope, because an
     /// earlier Isobar version ignores the scope and would mute more than this region does.
-    pub(crate) fn to_peer_version(self: &Arc<Self>) -> Arc<Self> {
+    pub(crate) fn to_silence_for_peer_regions(self: &Arc<Self>) -> Arc<Self> {
         let scope = self.scope();
-        let is_direct = scope.regions.is_empty() && !self.is_copy_from_peer();
+        let is_direct = scope.regions.is_empty() && !self.is_copy_from_peer_region();
         let Some(regions) = scope.source_regions.filter(|_| is_direct) else { return Arc::clone(self) };
 
         let mut shared = Self::clone(self);
@@ -142,13 +142,13 @@ impl Silence {
     }
 
     /// Whether the silence is a copy from another region, which mutes only global alerts.
-    pub fn is_copy_from_peer(&self) -> bool {
+    pub fn is_copy_from_peer_region(&self) -> bool {
         self.annotations.contains_key(COPIED_FROM)
     }
 
     /// Returns a copy of this silence that mutes only global alerts, for a region that is outside
     /// its scope but evaluates global rules. `region` is recorded as the origin of the copy.
-    pub(crate) fn to_global_copy(&self, region: &str) -> Self {
+    pub(crate) fn copy_for_global_alerts_only(&self, region: &str) -> Self {
         let mut copy = self.clone();
         if !copy.matchers.contains(&global_scope_matcher()) {
             copy.matchers.insert(0, global_scope_matcher());
@@ -157,9 +157,9 @@ impl Silence {
         copy
     }
 
-    /// Reverts [`Self::to_global_copy`]: returns a frontend's silence as it is stored in the
-    /// regions of its scope.
-    pub(crate) fn revert_global_copy(&self) -> Self {
+    /// Reverts [`Self::copy_for_global_alerts_only`]: returns a frontend's silence as it is stored
+    /// in the regions of its scope.
+    pub(crate) fn original_of_copied_silence(&self) -> Self {
         let mut original = self.clone();
         if original.annotations.remove(COPIED_FROM).is_some() && !self.scope().only_global {
             original.matchers.retain(|matcher| *matcher != global_scope_matcher());
@@ -169,18 +169,18 @@ impl Silence {
 
     /// Returns the silence's matchers without the `__scope__` matchers that Isobar added to scope
     /// or copy it.
-    pub fn authored_matchers(&self) -> Vec<Matcher> {
+    pub fn user_written_matchers(&self) -> Vec<Matcher> {
         let scope = self.scope();
         if scope.regions.is_empty() {
             return self.matchers.clone();
         }
-        let mut matchers = self.revert_global_copy().matchers;
+        let mut matchers = self.original_of_copied_silence().matchers;
         matchers.retain(|matcher| scope.source_regions.is_none() || !excludes_global_alerts(matcher));
         matchers
     }
 
     fn allows_label_value(&self, name: &str, value: &str) -> bool {
-        self.matchers.iter().all(|matcher| matcher.name() != name || matches_value(matcher, value))
+        self.matchers.iter().all(|matcher| matcher.name() != name || matches_label_value(matcher, value))
     }
 
     /// Whether the silence may mute a global alert with one of these names.
@@ -203,25 +203,25 @@ impl Silence {
         let label = |name: &str| labels.get(name).unwrap_or_default();
         regions.iter().any(|region| region == label(SOURCE_REGION_LABEL))
             && matchers.iter().all(|matcher| {
-                excludes_global_alerts(matcher) || matches_value(matcher, label(matcher.name()))
+                excludes_global_alerts(matcher) || matches_label_value(matcher, label(matcher.name()))
             })
     }
 
     /// Copies the annotations `isobar_scope` and `copied_from_region` from `existing`, because an
     /// in-place update of a silence must not change them.
-    pub fn inherit_scope_from(&mut self, existing: &Self) {
+    pub fn copy_scope_annotations_from(&mut self, existing: &Self) {
         for name in [SCOPE_ANNOTATION, COPIED_FROM] {
             match existing.annotations.get(name) {
                 Some(value) => self.annotations.insert(name.to_owned(), value.clone()),
                 None => self.annotations.remove(name),
             };
         }
-        self.extend_latest_end(existing.ends_at);
+        self.extend_latest_end_time(existing.ends_at);
     }
 
     /// Returns the `updated_at` for the next version of the silence. For a scoped silence it always
     /// increases, because regions keep the latest version and their clocks may differ.
-    pub(crate) fn next_updated_at(&self, now: i64) -> i64 {
+    pub(crate) fn next_update_timestamp(&self, now: i64) -> i64 {
         if self.annotations.contains_key(SCOPE_ANNOTATION) { now.max(self.updated_at + 1) } else { now }
     }
 }

@@ -15,7 +15,7 @@ const MAX_CHALLENGES: usize = 2;
 /// without a user name, or if the server lacks `AUTH`.
 pub(super) async fn authenticate_session(email: &Email, session: &mut Session) -> Result<(), SmtpError> {
     let user = email.username.as_str();
-    let Some(offered) = session.extension_parameters("AUTH").filter(|_| !user.is_empty()) else {
+    let Some(offered) = session.advertised_extension_parameters("AUTH").filter(|_| !user.is_empty()) else {
         return Ok(());
     };
     let (mechanism, secret) = select_mechanism(email, offered)?;

@@ -122,7 +122,7 @@ impl Session {
         Ok(Self { is_encrypted: true, ..Self::new(stream) })
     }
 
-    pub(super) fn extension_parameters(&self, name: &str) -> Option<&str> {
+    pub(super) fn advertised_extension_parameters(&self, name: &str) -> Option<&str> {
         self.extensions.get(name).map(String::as_str)
     }
 
@@ -135,10 +135,10 @@ impl Session {
         if line.contains(['\r', '\n']) {
             return Err(SmtpError::Permanent("smtp: A line must not contain CR or LF".into()));
         }
-        self.write_and_read_reply(format!("{line}\r\n").as_bytes()).await
+        self.send_bytes_and_read_smtp_reply(format!("{line}\r\n").as_bytes()).await
     }
 
-    async fn write_and_read_reply(&mut self, bytes: &[u8]) -> Result<Reply, SmtpError> {
+    async fn send_bytes_and_read_smtp_reply(&mut self, bytes: &[u8]) -> Result<Reply, SmtpError> {
         self.stream.write_all(bytes).await?;
         self.stream.flush().await?;
         Reply::read(&mut self.stream).await
@@ -187,7 +187,7 @@ impl Session {
         // whose next hop lacks them.
         let is_ascii = message.is_ascii() && from.is_ascii() && to.iter().all(|to| to.is_ascii());
         for (extension, parameter) in [("8BITMIME", " BODY=8BITMIME"), ("SMTPUTF8", " SMTPUTF8")] {
-            if !is_ascii && self.extension_parameters(extension).is_some() {
+            if !is_ascii && self.advertised_extension_parameters(extension).is_some() {
                 mail_command.push_str(parameter);
             }
         }
@@ -201,7 +201,7 @@ impl Session {
 
         self.send_command("DATA").await?.expect_reply_class(3, "send DATA command")?;
         self.has_sent_message = true;
-        self.write_and_read_reply(&encode_smtp_data(message))
+        self.send_bytes_and_read_smtp_reply(&encode_smtp_data(message))
             .await?
             .expect_reply_class(2, "delivery failure")
             .map(drop)

@@ -34,7 +34,7 @@ impl MockRelay {
         Self { replies: replies.to_vec(), ..Self::default() }
     }
 
-    fn reply_for_command(&self, line: &str) -> &'static str {
+    fn reply_for_smtp_command(&self, line: &str) -> &'static str {
         let defaults = [
             ("EHLO", "250-mock\r\n250-STARTTLS\r\n250-SMTPUTF8\r\n250 8BITMIME\r\n"),
             ("STARTTLS", "220 ready\r\n"),
@@ -50,7 +50,7 @@ impl MockRelay {
 
     /// Replies to SMTP commands and appends each line to `received`. Returns the stream once it has
     /// accepted `STARTTLS`, and `None` if the connection closes.
-    async fn serve_commands<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn serve_smtp_commands<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
         greeting: &str,
@@ -69,7 +69,7 @@ impl MockRelay {
             let mut line = String::new();
             stream.read_line(&mut line).await.ok().filter(|length| *length > 0)?;
             let line = line.trim_end();
-            reply = if in_data && line != "." { "" } else { self.reply_for_command(line) };
+            reply = if in_data && line != "." { "" } else { self.reply_for_smtp_command(line) };
             in_data = reply.starts_with("354") || in_data && line != ".";
             received.push(line.to_owned());
         }
@@ -80,11 +80,11 @@ impl MockRelay {
         let mut stream = listener.accept().await.unwrap().0;
         let mut greeting = "220 mock\r\n";
         if !self.is_implicit_tls {
-            stream = self.serve_commands(stream, std::mem::take(&mut greeting), received).await?;
+            stream = self.serve_smtp_commands(stream, std::mem::take(&mut greeting), received).await?;
         }
         let stream = TlsAcceptor::from(self.tls.clone()?).accept(stream).await.ok()?;
         received.push(format!("{:?}", stream.get_ref().1.protocol_version()?));
-        self.serve_commands(stream, greeting, received).await.map(drop)
+        self.serve_smtp_commands(stream, greeting, received).await.map(drop)
     }
 
     /// Sends an email with these settings. Returns the lines that the relay received, and the outcome.

@@ -22,7 +22,8 @@ pub struct QuorumSpan {
 }
 
 impl QuorumSpan {
-    /// Records that the cluster has a quorum at `now`. Starts a new span after a gap.
+    /// Records that the cluster has a quorum at `now`. After a gap in the observations, starts a
+    /// new period of uninterrupted quorum.
     pub fn record_quorum_at(&mut self, now: i64) {
         if now.abs_diff(self.until) > MAX_OBSERVATION_GAP_MS {
             self.since = now;
@@ -37,13 +38,13 @@ impl QuorumSpan {
 
     /// Returns the time since which the quorum has been uninterrupted, or `now` if there is no
     /// quorum.
-    pub fn uninterrupted_since(self, now: i64) -> i64 {
+    pub fn quorum_uninterrupted_since(self, now: i64) -> i64 {
         if self.has_recent_quorum(now) { self.since } else { now }
     }
 
     /// Whether the quorum has lasted long enough that the rule of `alert` should have resent it by
     /// now.
-    fn covers_resend_deadline(self, alert: &Alert) -> bool {
+    fn has_quorum_outlasted_resend_deadline(self, alert: &Alert) -> bool {
         let recovery_deadline = self.since.saturating_add(alert.validity_ms().max(MIN_RECOVERY_MS));
         let deadline = if alert.updated_at < self.since { recovery_deadline } else { alert.ends_at };
         deadline <= self.until - QUORUM_LOSS_DETECTION_MS
@@ -53,10 +54,10 @@ impl QuorumSpan {
 impl State {
     /// Resolves the alerts that were not resent in time, and marks them for persistence.
     pub fn expire_alerts(&mut self, config: &Config, quorum: QuorumSpan, now: i64) {
-        self.running_since = quorum.uninterrupted_since(now);
+        self.running_since = quorum.quorum_uninterrupted_since(now);
         let has_expired = |alert: &Alert| match alert.expiry {
             _ if alert.ends_at > now => false,
-            Expiry::Held => quorum.covers_resend_deadline(alert),
+            Expiry::Held => quorum.has_quorum_outlasted_resend_deadline(alert),
             expiry => expiry != Expiry::Ended,
         };
 

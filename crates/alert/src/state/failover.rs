@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{State, group_key};
+use super::{State, alert_group_key};
 use crate::config::Config;
 
 impl State {
@@ -11,7 +11,7 @@ impl State {
     /// Alerts that were firing under the previous lease holder keep firing until their senders have
     /// had time to resend them. Notifications without a known outcome are resent at once with the
     /// same idempotency key, except to `no_duplicate` receivers.
-    pub fn resume_after_takeover(&mut self, config: &Config, now: i64) {
+    pub fn resume_alerting_after_lease_takeover(&mut self, config: &Config, now: i64) {
         self.rewind_future_timestamps(config, now);
 
         let updates = self.alerts.values().map(|alert| alert.updated_at);
@@ -33,9 +33,10 @@ impl State {
             }
         }
 
-        self.rebuild_groups(config, now);
+        self.rebuild_alert_groups(config, now);
         let routes = config.all_routes();
-        let key_of = |id: &super::GroupId| routes.get(id.0.as_str()).map(|route| group_key(route, &id.1));
+        let key_of =
+            |id: &super::GroupId| routes.get(id.0.as_str()).map(|route| alert_group_key(route, &id.1));
         let due: Vec<_> = self
             .groups
             .keys()

@@ -4,8 +4,10 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::inhibit::InhibitSources;
-use super::notification_log::notify_reason;
-use super::{GroupId, InFlightFlush, LogEntry, LogKey, NotificationIntent, NotifyReason, State, group_key};
+use super::notification_log::reason_to_send_notification;
+use super::{
+    GroupId, InFlightFlush, LogEntry, LogKey, NotificationIntent, NotifyReason, State, alert_group_key,
+};
 use crate::alert::Alert;
 use crate::config::{Config, Integration};
 use crate::route::Route;
@@ -78,7 +80,7 @@ impl State {
     ) -> Vec<Notification> {
         let due = self.timers.iter().filter(|(_, next)| **next <= now).map(|(id, _)| id.clone());
         let mut due: Vec<GroupId> = due.collect();
-        let disputed = self.alerts_firing_only_in_peers(&due, now);
+        let disputed = self.alerts_firing_only_in_other_regions(&due, now);
         let held = self.postpone_groups_with_held_alerts(&mut due, &disputed, now, is_held);
         if due.is_empty() {
             return Vec::new();
@@ -120,7 +122,7 @@ impl State {
         let notified = LazyCell::new(|| self.fingerprints_notified_as_firing());
         let is_doubtful = |fingerprint: &u64, alert: &Alert| {
             (self.awaits_evaluation_after_outage(alert, now)
-                || self.is_refuted_by_complete_result(*fingerprint, alert, now))
+                || self.is_alert_refuted_by_complete_evaluation(*fingerprint, alert, now))
                 && !notified.contains(fingerprint)
         };
 
@@ -154,7 +156,7 @@ impl State {
         let silences = self.silence_index(now);
         let sources = InhibitSources::new(config, &self.alerts, now);
         let is_muted = |alert: &Alert| {
-            let owner = config.tenants.owner_if_multi_tenant(alert);
+            let owner = config.tenants.owning_tenant_if_multi_tenant(alert);
             sources.inhibiting_fingerprints(alert).next().is_some()
                 || silences.muting_silences(&alert.labels, owner, now).next().is_some()
         };
@@ -206,7 +208,7 @@ impl State {
         let unmuted = members.iter().filter(|(fingerprint, _)| !is_muted && !muted.contains(fingerprint));
         let mut alerts: Vec<Alert> = unmuted.map(|(_, alert)| alert.clone()).collect();
         alerts.sort_by(|a, b| crate::order::compare_alerts(&a.labels, &b.labels));
-        let due = DueGroup { id, route, key: group_key(route, &id.1), alerts, now };
+        let due = DueGroup { id, route, key: alert_group_key(route, &id.1), alerts, now };
 
         let mut notifications = Vec::new();
         if let Some(receiver) = config.receivers.get(&route.receiver).filter(|_| !due.alerts.is_empty()) {
@@ -262,9 +264,14 @@ impl State {
             |alerts: &[&Alert]| alerts.iter().map(|alert| alert.fingerprint()).collect::<BTreeSet<u64>>();
         let firing = fingerprints(&firing);
         let resolved = fingerprints(&resolved);
-        let Some(reason) =
-            notify_reason(last_entry, &firing, &resolved, integration.send_resolved, repeat, now)
-        else {
+        let Some(reason) = reason_to_send_notification(
+            last_entry,
+            &firing,
+            &resolved,
+            integration.send_resolved,
+            repeat,
+            now,
+        ) else {
             return Decision::UpToDate;
         };
 
@@ -276,8 +283,8 @@ impl State {
             last_entry.filter(|_| reason != NotifyReason::First).map(|last_entry| last_entry.message.clone());
         let message_id = message_id.unwrap_or_default();
 
-        // The log entry must outlive the next flush, which would otherwise not report resolved
-        // alerts.
+        // The notification log entry must outlive the group's next flush, which would otherwise not
+        // report resolved alerts.
         let expires_at = now + 2 * route.timers.repeat.max(route.timers.interval);
         let entry = LogEntry { firing, resolved, at: now, expires_at, message: message_id.clone() };
         if !integration.send_resolved && entry.firing.is_empty() {
@@ -336,8 +343,8 @@ impl State {
         }
     }
 
-    /// Starts `effective_repeat_interval` at the delivery instead of the flush, as Alertmanager does. Call
-    /// this before [`State::finish_notification`].
+    /// Starts the repeat interval at the notification's delivery instead of the group's flush, as
+    /// Alertmanager does. Call this before [`State::finish_notification`].
     pub(crate) fn record_delivery_time(&mut self, notification: &Notification, now: i64) {
         if let Some(NotificationIntent { entry, .. }) = self.intents.get_mut(&notification.key) {
             entry.expires_at += now - entry.at;

@@ -8,8 +8,8 @@ use crate::alert::Alert;
 use crate::config::{Config, InhibitRule};
 use crate::matcher::all_matchers_match;
 
-/// The fingerprints of source alerts, by their `equal` labels. The first list has the sources that
-/// are not also targets, the second those that are.
+/// The fingerprints of an inhibit rule's source alerts, by their `equal` labels. The first list has
+/// the alerts that do not also match the rule's target matchers, the second those that do.
 type SourcesByEqualLabels = BTreeMap<Labels, [Vec<u64>; 2]>;
 
 /// An index of the firing alerts that match the source matchers of an inhibit rule.
@@ -21,7 +21,7 @@ pub(crate) struct InhibitSources<'a> {
 /// Returns the labels that `rule.equal` names. A missing label counts as empty, so two alerts that
 /// both lack it are equal.
 fn inhibit_rule_equal_labels(rule: &InhibitRule, labels: &Labels) -> Labels {
-    labels.filter_by_name(|name| rule.equal.iter().any(|equal| equal == name))
+    labels.filter_labels_by_name(|name| rule.equal.iter().any(|equal| equal == name))
 }
 
 impl<'a> InhibitSources<'a> {
@@ -55,7 +55,8 @@ impl<'a> InhibitSources<'a> {
         let labels = &alert.labels;
         let rules = self.by_tenant.get(self.config.tenants.owning_tenant(alert)).into_iter().flatten();
         rules.filter(|(rule, _)| all_matchers_match(&rule.target, labels)).flat_map(|(rule, sources)| {
-            // Two alerts that each match both source and target do not inhibit each other.
+            // Two alerts that each match both the source and the target matchers of an inhibit rule
+            // do not inhibit each other.
             let list_count = if all_matchers_match(&rule.source, labels) { 1 } else { 2 };
             sources
                 .get(&inhibit_rule_equal_labels(rule, labels))

@@ -54,7 +54,7 @@ impl State {
                 _ => Expiry::Open(alert.ends_at),
             };
 
-            let fingerprint = self.disambiguate_labels(config, &mut alert, now);
+            let fingerprint = self.add_owner_label_on_collision(config, &mut alert, now);
             let starts_firing = !alert.is_resolved(now)
                 && self.alerts.get(&fingerprint).is_none_or(|existing| existing.is_resolved(now));
             if starts_firing && !self.is_within_tenant_alert_limit(config, &alert, &mut firing_counts, now) {
@@ -137,8 +137,8 @@ impl State {
         }
     }
 
-    /// Makes room for `alert` in the full table, by evicting a resolved alert or else using the
-    /// reserve. Returns whether there is room.
+    /// Makes room for `alert` in the full alert table, by evicting a resolved alert or else using
+    /// the capacity reserved for small tenants. Returns whether there is room.
     fn make_room_for_alert(
         &mut self,
         config: &Config,
@@ -168,8 +168,8 @@ fn alert_source_regions(alert: &Alert) -> Option<&BTreeSet<String>> {
     alert.evidence.as_ref().map(|evidence| &evidence.regions)
 }
 
-/// Sets the expiry of `new`, an update of `existing`. Returns whether the persisted record of
-/// `existing` is still sufficient for the next lease holder.
+/// Sets the expiry of the alert `new`, an update of `existing`. Returns whether the persisted
+/// record of `existing` is still sufficient for the next node that takes over alerting.
 fn update_alert_expiry(existing: &Alert, new: &mut Alert, config: &Config, now: i64) -> bool {
     let is_same = (&existing.annotations, existing.starts_at, existing.timeout, &existing.generator_url)
         == (&new.annotations, new.starts_at, new.timeout, &new.generator_url)
@@ -185,9 +185,9 @@ fn update_alert_expiry(existing: &Alert, new: &mut Alert, config: &Config, now: 
             true
         }
         (Expiry::Open(recorded), Expiry::Open(_)) if is_same => {
-            // A resend with a validity up to `resolve_timeout` need not be persisted, because a new
-            // lease holder waits that long anyway. An alert with a longer validity is persisted
-            // once as `Renewed`, before its recorded end.
+            // A resent alert that is valid for at most `resolve_timeout` need not be persisted,
+            // because a node that takes over alerting waits that long anyway. An alert with a
+            // longer validity is persisted once as `Renewed`, before its recorded end.
             let suffices =
                 new.validity_ms() <= config.resolve_timeout || recorded - now > new.validity_ms() / 2;
             new.expiry = if suffices { existing.expiry } else { Expiry::Renewed };

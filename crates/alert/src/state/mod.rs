@@ -1,8 +1,8 @@
 //! The alerting state and its transitions: alerts, groups with their timers, silences and the notification log.
 //!
 //! Every transition depends only on the state, the configuration and the time passed in. Changes
-//! are emitted as records ([`State::take_changes`]), from which the next lease holder continues
-//! ([`State::from_records`], [`State::resume_after_takeover`]). A notification is persisted before
+//! are emitted as records ([`State::take_changed_records`]), from which the next lease holder continues
+//! ([`State::from_records`], [`State::resume_alerting_after_lease_takeover`]). A notification is persisted before
 //! it is sent ([`State::flush_due_groups`]) and again with its outcome
 //! ([`State::finish_notification`]), so the next lease holder can determine which notifications may
 //! have been sent.
@@ -60,7 +60,7 @@ const MAX_SILENCES: usize = 100_000;
 /// Identifies an alert group by its route's ID and its group labels.
 pub type GroupId = (String, Labels);
 
-/// A group of alerts.
+/// Alerts that have the same route and group labels, and are notified together.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Group {
     /// The group's alerts by fingerprint. Resolved alerts stay until they have been notified.
@@ -74,10 +74,10 @@ pub struct Group {
     deferred: Option<peers::DueAlerts>,
 }
 
-/// A flush whose notifications are being delivered.
+/// A flush of an alert group whose notifications are being delivered.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct InFlightFlush {
-    /// The time of the flush in ms, which also identifies it.
+    /// The time in ms at which the alert group was flushed, which also identifies the flush.
     started_at: i64,
     /// The number of notifications that have no outcome yet.
     pending: usize,
@@ -109,7 +109,7 @@ pub struct State {
     /// them, in ms.
     standby_delay: i64,
     /// For each region that responded to the last poll, the names of the alerts whose rules it has
-    /// evaluated on complete data.
+    /// evaluated with data from all regions that they read.
     complete_elsewhere: crate::standby::CompleteAlerts,
     /// The regions that may evaluate global rules and did not respond to the last poll.
     unreachable_regions: Arc<BTreeSet<String>>,
@@ -136,7 +136,7 @@ impl Suppression {
         sources: &InhibitSources<'_>,
         now: i64,
     ) -> Self {
-        let owner = sources.config.tenants.owner_if_multi_tenant(alert);
+        let owner = sources.config.tenants.owning_tenant_if_multi_tenant(alert);
         let ids: BTreeSet<&String> =
             silences.muting_silences(&alert.labels, owner, now).map(|silence| &silence.id).collect();
         let inhibitors: BTreeSet<u64> = sources.inhibiting_fingerprints(alert).take(MAX_INHIBITORS).collect();
@@ -151,7 +151,7 @@ impl State {
     /// Adds an alert to the group of each matching route, and starts the timer of a new group.
     fn add_alert_to_groups(&mut self, config: &Config, fingerprint: u64, alert: &Alert, now: i64) {
         for route in config.routes_for_alert(alert) {
-            let id = (route.id.clone(), route.group_labels(&alert.labels));
+            let id = (route.id.clone(), route.group_labels_for_alert(&alert.labels));
             if !self.timers.contains_key(&id) {
                 // A new group is flushed at once if its first alert is already older than
                 // `group_wait`.
@@ -166,7 +166,9 @@ impl State {
     /// Removes an alert from the group of each matching route.
     fn remove_alert_from_groups(&mut self, config: &Config, alert: &Alert) {
         for route in config.routes_for_alert(alert) {
-            if let Some(group) = self.groups.get_mut(&(route.id.clone(), route.group_labels(&alert.labels))) {
+            if let Some(group) =
+                self.groups.get_mut(&(route.id.clone(), route.group_labels_for_alert(&alert.labels)))
+            {
                 group.alerts.remove(&alert.fingerprint());
             }
         }
@@ -176,7 +178,7 @@ impl State {
     /// prevents duplicate notifications.
     pub fn reroute_alerts(&mut self, config: &Config, now: i64) {
         self.timers.retain(|_, _| false);
-        self.rebuild_groups(config, now);
+        self.rebuild_alert_groups(config, now);
     }
 
     /// Rebuilds the groups when only the tenants have changed since `previous`. Groups whose
@@ -186,13 +188,13 @@ impl State {
             |config: &Config, route: &str| config.tenants.tenant_config_for_route(route).map(Arc::as_ptr);
         self.timers
             .retain(|(route, _), _| tenant_config_ptr(previous, route) == tenant_config_ptr(config, route));
-        self.rebuild_groups(config, now);
+        self.rebuild_alert_groups(config, now);
     }
 
     /// Makes room for `silence` under its tenant's `max_silences`, by evicting the expired silence
     /// with the earliest end in any region. Fails if the unexpired silences already reach the
     /// limit.
-    pub(crate) fn make_room_for_silence(
+    pub(crate) fn enforce_tenant_silence_limit(
         &mut self,
         silence: &Silence,
         config: &Config,
@@ -228,7 +230,7 @@ impl State {
 
     /// Rebuilds the groups from the alerts. Includes a resolved alert only if a receiver may still
     /// consider it firing.
-    fn rebuild_groups(&mut self, config: &Config, now: i64) {
+    fn rebuild_alert_groups(&mut self, config: &Config, now: i64) {
         self.groups.clear();
         let notified = self.fingerprints_notified_as_firing();
         for (fingerprint, alert) in (*self.alerts).clone() {
@@ -249,14 +251,19 @@ impl State {
         self.silences = TrackedMap::from_persisted(
             silences.into_iter().map(|silence| (silence.id.clone(), silence)).collect(),
         );
-        self.index.reset();
+        self.index.invalidate();
     }
 
     /// Creates a silence, or updates the one with the same ID, and returns the ID.
     ///
     /// If an update would change which alerts were muted in the past, the old silence is expired
     /// and a new one is created with `new_id`. Errors use Alertmanager's wording.
-    pub fn set_silence(&mut self, mut silence: Silence, new_id: &str, now: i64) -> Result<String, String> {
+    pub fn create_or_update_silence(
+        &mut self,
+        mut silence: Silence,
+        new_id: &str,
+        now: i64,
+    ) -> Result<String, String> {
         silence.validate()?;
         silence.updated_at = now;
         let existing = match self.silences.get(&silence.id) {
@@ -278,8 +285,8 @@ impl State {
         }
 
         if let Some(existing) = existing.filter(|existing| existing.can_update_in_place(&silence, now)) {
-            silence.inherit_scope_from(existing);
-            silence.updated_at = existing.next_updated_at(now);
+            silence.copy_scope_annotations_from(existing);
+            silence.updated_at = existing.next_update_timestamp(now);
         } else {
             if self.silences.len() >= MAX_SILENCES {
                 return Err(format!(
@@ -296,14 +303,14 @@ impl State {
 
         let id = silence.id.clone();
         self.silences.insert(id.clone(), Arc::new(silence));
-        self.index.reset();
+        self.index.invalidate();
         Ok(id)
     }
 
     /// Expires a silence, unless it has already ended. Returns `false` if no silence has this ID.
     pub fn expire_silence(&mut self, id: &str, now: i64) -> bool {
         let Some(silence) = self.silences.get_mut(&id.to_owned()).map(Arc::make_mut) else { return false };
-        self.index.reset();
+        self.index.invalidate();
         match silence.state_ignoring_schedule(now) {
             SilenceState::Expired => return true,
             // A silence is still active at `ends_at`, so it must end 1 ms before `now` to count as
@@ -311,7 +318,7 @@ impl State {
             SilenceState::Active => silence.ends_at = now - 1,
             SilenceState::Pending => (silence.starts_at, silence.ends_at) = (now - 1, now - 1),
         }
-        silence.updated_at = silence.next_updated_at(now);
+        silence.updated_at = silence.next_update_timestamp(now);
         true
     }
 
@@ -321,9 +328,9 @@ impl State {
         Suppression::for_alert(alert, &silences, &InhibitSources::new(config, &self.alerts, now), now)
     }
 
-    /// Removes the alerts, silences, log entries, intents and deliveries that are past their
-    /// retention.
-    pub fn collect_garbage(&mut self, now: i64) {
+    /// Removes the alerts, silences, notification log entries, unfinished notifications (intents)
+    /// and delivery history that are past their retention.
+    pub fn remove_expired_alerting_records(&mut self, now: i64) {
         let grouped: BTreeSet<u64> =
             self.groups.values().flat_map(|group| group.alerts.keys().copied()).collect();
         self.alerts.retain(|fingerprint, alert| {
@@ -331,30 +338,31 @@ impl State {
         });
 
         self.remove_old_silences(now);
-        // Resetting the index drops the silences that have expired since it was built.
-        self.index.reset();
+        // Resetting the silence lookup index drops the silences that have expired since it was
+        // built.
+        self.index.invalidate();
 
-        // A global alert that no evaluation has confirmed gets no repeat notifications, which would
-        // renew its log entry. The entry is kept past its expiry, or the alert would be notified as
-        // new.
+        // A global alert that no rule evaluation has confirmed gets no repeat notifications, so
+        // nothing renews its notification log entry. Keep the entry past its expiry, or the alert
+        // would be notified as new.
         let is_firing_globally = |key: &LogKey, entry: &LogEntry| {
             peers::is_global_group(key) && !entry.firing.is_disjoint(&grouped)
         };
         self.log.retain(|key, entry| entry.expires_at > now || is_firing_globally(key, entry));
-        // The intent of a failed notification is kept for a retry with the same key, and expires
-        // once the group is no longer notified.
+        // The record (intent) of a failed notification is kept for a retry with the same key, and
+        // expires once the alert group is no longer notified.
         self.intents.retain(|_, intent| intent.entry.expires_at > now);
         self.remove_old_deliveries(now);
     }
 
     /// Returns the earliest flush time of any group, in ms.
-    pub fn next_flush_time(&self) -> Option<i64> {
+    pub fn next_group_flush_time(&self) -> Option<i64> {
         self.timers.values().min().copied()
     }
 }
 
 /// Returns the key that identifies a group to receivers and in the notification log.
-pub(crate) fn group_key(route: &Route, labels: &Labels) -> String {
+pub(crate) fn alert_group_key(route: &Route, labels: &Labels) -> String {
     let format_label = |(name, value): (&str, &str)| {
         let is_legacy_name = model::relabel::NameScheme::Legacy.is_valid_label_name(name);
         let name = if is_legacy_name { name.to_owned() } else { golang::quote(name) };

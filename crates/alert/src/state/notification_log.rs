@@ -78,7 +78,7 @@ impl NotifyReason {
 
 /// Returns the reason to notify of the `firing` and `resolved` alerts, given the last log `entry`,
 /// or `None` if no notification is due.
-pub(super) fn notify_reason(
+pub(super) fn reason_to_send_notification(
     entry: Option<&LogEntry>,
     firing: &BTreeSet<u64>,
     resolved: &BTreeSet<u64>,

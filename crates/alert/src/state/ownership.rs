@@ -15,7 +15,7 @@ const OWNER_LABEL: &str = "isobar_owner";
 impl State {
     /// Adds the owner label to an incoming alert if another tenant's alert has the same labels.
     /// Returns the resulting fingerprint.
-    pub(super) fn disambiguate_labels(&self, config: &Config, alert: &mut Alert, now: i64) -> u64 {
+    pub(super) fn add_owner_label_on_collision(&self, config: &Config, alert: &mut Alert, now: i64) -> u64 {
         let Some(owner) = alert.owner.as_deref().filter(|_| config.tenants.is_enabled) else {
             return alert.fingerprint();
         };

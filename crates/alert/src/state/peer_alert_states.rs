@@ -51,7 +51,7 @@ fn group_hash((route, labels): &GroupId) -> u64 {
 impl Alert {
     /// Returns the details of the rule evaluation that resolved the alert, or `None` if the alert
     /// still fires or merely expired.
-    fn resolving_evaluation(&self, now: i64) -> Option<&Evidence> {
+    fn evaluation_that_resolved_alert(&self, now: i64) -> Option<&Evidence> {
         self.evidence.as_deref().filter(|evidence| self.is_resolved(now) && evidence.at >= self.ends_at)
     }
 }
@@ -65,7 +65,8 @@ impl Finding {
     /// Whether the other region reports the alert as firing, but the local `alert` has since been
     /// resolved with data from all regions that the report is based on.
     fn is_overridden_by_resolved_alert(&self, alert: &Alert, now: i64) -> bool {
-        let (Self::Firing { since, regions, .. }, Some(evidence)) = (self, alert.resolving_evaluation(now))
+        let (Self::Firing { since, regions, .. }, Some(evidence)) =
+            (self, alert.evaluation_that_resolved_alert(now))
         else {
             return false;
         };
@@ -97,7 +98,7 @@ impl State {
             let finding = if alert.is_resolved(now) {
                 Finding::Resolved {
                     at: alert.ends_at,
-                    missing: alert.resolving_evaluation(now)?.missing.clone(),
+                    missing: alert.evaluation_that_resolved_alert(now)?.missing.clone(),
                 }
             } else {
                 let evidence = alert
@@ -179,7 +180,7 @@ impl State {
 
     /// Returns, for each group in `due`, the alerts that fire in another region but not in this
     /// one.
-    pub(super) fn alerts_firing_only_in_peers(
+    pub(super) fn alerts_firing_only_in_other_regions(
         &mut self,
         due: &[GroupId],
         now: i64,
@@ -205,8 +206,8 @@ impl State {
         disputed
     }
 
-    /// Whether an evaluation has confirmed the alert since this region's last outage, and no later
-    /// one has failed to confirm it. Always true for local alerts.
+    /// Whether a rule evaluation has confirmed the alert since this region's last outage, and no
+    /// later evaluation has failed to confirm it. Always true for alerts that are not global.
     pub(super) fn is_confirmed_by_evaluation(&self, alert: &Alert) -> bool {
         alert
             .evidence
@@ -214,9 +215,14 @@ impl State {
             .is_none_or(|evidence| evidence.is_current && evidence.at >= self.running_since)
     }
 
-    /// Whether the alert fires here on a partial result, but does not fire in a region that has a
-    /// complete result.
-    pub(super) fn is_refuted_by_complete_result(&self, fingerprint: u64, alert: &Alert, now: i64) -> bool {
+    /// Whether the alert fires in this region based on data from only some regions, but does not
+    /// fire in a region that evaluated its rule on complete data.
+    pub(super) fn is_alert_refuted_by_complete_evaluation(
+        &self,
+        fingerprint: u64,
+        alert: &Alert,
+        now: i64,
+    ) -> bool {
         let is_partial = alert.evidence.as_ref().is_some_and(|evidence| !evidence.missing.is_empty());
         let name = alert.labels.get("alertname").unwrap_or_default();
         let refutes = |(region, complete): (&String, &BTreeSet<String>)| {
@@ -226,8 +232,8 @@ impl State {
         is_partial && !alert.is_resolved(now) && self.complete_elsewhere.iter().any(refutes)
     }
 
-    /// Whether an unreachable region may report `group` as resolved, because that region does not
-    /// have `alert`.
+    /// Whether an unreachable region may send a resolved notification for the alert group `group`,
+    /// because that region has not reported `alert` as firing.
     pub(super) fn unreachable_peer_may_resolve_group(&self, group: &GroupId, alert: &Alert) -> bool {
         // A group with a `source_region` label is resolved only by a region that can read that
         // source, and such a region sees this alert too.
@@ -249,8 +255,9 @@ impl State {
             && alert.updated_at < self.running_since
     }
 
-    /// Whether an alert that no recent evaluation has confirmed is new to the receiver, according
-    /// to `last_entry`, and so old that other regions would already have deleted its resolution.
+    /// Whether an alert is too old for a first notification: no recent rule evaluation has
+    /// confirmed it, the notification log entry `last_entry` does not list it, and other regions
+    /// would already have deleted its resolution.
     pub(super) fn is_too_old_to_notify(
         &self,
         alert: &Alert,

@@ -25,7 +25,7 @@ impl State {
     ) -> Vec<Arc<Silence>> {
         let may_match =
             |silence: &&Arc<Silence>| is_visible(silence) && silence.may_mute_global_alerts(names);
-        self.silences.values().filter(may_match).map(Silence::to_peer_version).collect()
+        self.silences.values().filter(may_match).map(Silence::to_silence_for_peer_regions).collect()
     }
 
     /// Merges the silences that are newer in `region`. Returns the number that were rejected
@@ -41,12 +41,12 @@ impl State {
                         tenant: existing.tenant.clone(),
                         ..Silence::clone(silence)
                     };
-                    merged.inherit_scope_from(existing);
-                    merged.extend_latest_end(silence.latest_end_in_any_region());
+                    merged.copy_scope_annotations_from(existing);
+                    merged.extend_latest_end_time(silence.latest_end_in_any_region());
                     merged
                 }
                 None if silence.state_ignoring_schedule(now) == SilenceState::Expired
-                    || silence.may_be_deleted_elsewhere(now) =>
+                    || silence.may_be_deleted_in_other_regions(now) =>
                 {
                     continue;
                 }
@@ -54,11 +54,11 @@ impl State {
                     rejected += 1;
                     continue;
                 }
-                None => silence.to_global_copy(region),
+                None => silence.copy_for_global_alerts_only(region),
             };
 
             self.silences.insert(merged.id.clone(), Arc::new(merged));
-            self.index.reset();
+            self.index.invalidate();
         }
         rejected
     }
@@ -73,14 +73,14 @@ impl State {
             self.silences.values().filter(is_visible).filter(|silence| !silence.scope().regions.is_empty());
         created
             .map(|silence| Silence {
-                matchers: silence.matchers_without_tenant().to_vec(),
+                matchers: silence.matchers_without_tenant_label().to_vec(),
                 ..Silence::clone(silence)
             })
             .collect()
     }
 
     /// Stores a version of a silence of `tenant`, unless this region has a later one.
-    pub(crate) fn repair_silence(
+    pub(crate) fn store_silence_if_newer(
         &mut self,
         mut silence: Silence,
         tenant: Option<&TenantId>,
@@ -91,7 +91,7 @@ impl State {
         silence.validate()?;
         tenant.iter().try_for_each(|tenant| silence.confine_to_tenant(tenant))?;
 
-        let rank = |version: &Silence| (version.updated_at, !version.is_copy_from_peer());
+        let rank = |version: &Silence| (version.updated_at, !version.is_copy_from_peer_region());
         match self.silences.get(&silence.id) {
             Some(existing) if existing.tenant != silence.tenant => {
                 return Err(format!("silence {} belongs to another tenant", silence.id));
@@ -101,14 +101,14 @@ impl State {
                 return Err(format!("exceeded maximum number of silences: limit {MAX_SILENCES}"));
             }
             _ if silence.state_ignoring_schedule(now) == SilenceState::Expired => {}
-            _ => self.make_room_for_silence(&silence, config, now)?,
+            _ => self.enforce_tenant_silence_limit(&silence, config, now)?,
         }
 
         if let Some(existing) = self.silences.get(&silence.id) {
-            silence.extend_latest_end(existing.latest_end_in_any_region());
+            silence.extend_latest_end_time(existing.latest_end_in_any_region());
         }
         self.silences.insert(silence.id.clone(), Arc::new(silence));
-        self.index.reset();
+        self.index.invalidate();
         Ok(())
     }
 

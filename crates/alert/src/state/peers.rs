@@ -11,9 +11,9 @@ use std::sync::Arc;
 use model::scope::{GLOBAL, SCOPE_LABEL};
 use serde::{Deserialize, Serialize};
 
-use super::notification_log::notify_reason;
+use super::notification_log::reason_to_send_notification;
 use super::peer_alert_states::Findings;
-use super::{GroupId, LogEntry, LogKey, State, group_key};
+use super::{GroupId, LogEntry, LogKey, State, alert_group_key};
 use crate::{Alert, Config, Route, Silence, Standby};
 
 /// How often a deferred flush checks the notification log, in ms.
@@ -40,7 +40,7 @@ pub(super) fn is_global_group(key: &LogKey) -> bool {
 impl State {
     /// Stores the standby delay and the status of the other regions, as determined by the last poll
     /// of those regions.
-    pub fn set_standby_state(&mut self, standby: &Standby) {
+    pub fn set_standby_delay_and_region_status(&mut self, standby: &Standby) {
         self.standby_delay = standby.delay;
         self.complete_elsewhere = Arc::clone(&standby.complete_elsewhere);
         self.unreachable_regions = Arc::clone(&standby.unreachable);
@@ -49,7 +49,7 @@ impl State {
     /// Returns the state to share with other regions: the notification log of global groups, the
     /// states of their alerts, and the visible silences that may match a global alert with one of
     /// these `names`.
-    pub fn state_to_share_with_peers(
+    pub fn global_alerting_state_to_share(
         &self,
         names: &BTreeSet<String>,
         is_visible: impl Fn(&Silence) -> bool,
@@ -88,8 +88,11 @@ impl State {
 
         // The other region's entry is not adopted while this region has yet to evaluate the alert's
         // resolution, because this region would report the alert as firing again.
-        let is_behind =
-            entry.resolved.iter().filter_map(firing_alert).any(|alert| alert.confirmed_at() < entry.at);
+        let is_behind = entry
+            .resolved
+            .iter()
+            .filter_map(firing_alert)
+            .any(|alert| alert.last_confirmation_time() < entry.at);
         // The other region's entry must cover all alerts that fire here. Otherwise regions with
         // different alerts in one group would overwrite each other's entries forever.
         let is_covered =
@@ -103,7 +106,7 @@ impl State {
                 .firing
                 .iter()
                 .filter_map(firing_alert)
-                .any(|alert| alert.confirmed_at() >= entry.at);
+                .any(|alert| alert.last_confirmation_time() >= entry.at);
         local_entry.at < entry.at
             && (is_closed_wrongly || !is_behind && local_entry.firing.iter().all(is_covered))
     }
@@ -129,13 +132,13 @@ impl State {
             config.receivers.get(&route.receiver).into_iter().flat_map(|receiver| &receiver.integrations).all(
                 |integration| {
                     let key = LogKey {
-                        group: group_key(route, &id.1),
+                        group: alert_group_key(route, &id.1),
                         receiver: route.receiver.clone(),
                         integration: integration.name.clone(),
                     };
                     let entry = self.log.get(&key);
                     entry.map_or(i64::MIN, |entry| entry.at) >= since
-                        && notify_reason(
+                        && reason_to_send_notification(
                             entry,
                             &firing,
                             &resolved,
@@ -148,8 +151,8 @@ impl State {
             )
         };
 
-        // The other region may have notified twice since the group became due, so the current
-        // alerts are checked first.
+        // The other region may have sent two notifications since the alert group became due, so the
+        // notification log is first checked against the group's current alerts.
         let latest_start = due_alerts.values().map(|alert| alert.starts_at).max().unwrap_or(now);
         if is_logged(&group.alerts, latest_start) {
             return Some((due_at, group.alerts.clone()));

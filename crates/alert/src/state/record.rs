@@ -18,8 +18,9 @@ use crate::encoding::{labels, sha256_hex};
 /// A change to a persisted record: its key, and its new value or `None` to delete it.
 pub type RecordChange = (Vec<u8>, Option<Vec<u8>>);
 
-/// The key prefixes of the records. `known/` sorts before `sending/`, so a log entry is written
-/// before its intent is deleted if the two do not fit in one write.
+/// The key prefixes of the persisted records. `known/` sorts before `sending/`, so a notification
+/// log entry is written before the record of the intent to send is deleted, if the two do not fit
+/// in one write.
 const ALERT_PREFIX: &str = "alert/";
 const DELIVERY_PREFIX: &str = "delivery/";
 const FINDING_PREFIX: &str = "finding/";
@@ -59,8 +60,8 @@ fn push_record_change<T: Serialize>(changes: &mut Vec<RecordChange>, key: String
 }
 
 impl State {
-    /// Returns the records that have changed since the last call.
-    pub fn take_changes(&mut self) -> Vec<RecordChange> {
+    /// Returns the records of the alerting state that have changed since the last call.
+    pub fn take_changed_records(&mut self) -> Vec<RecordChange> {
         let mut changes = Vec::new();
         for (fingerprint, alert) in self.alerts.take_changes() {
             push_record_change(&mut changes, format!("{ALERT_PREFIX}{fingerprint:016x}"), alert);
@@ -121,29 +122,33 @@ impl State {
             let name = String::from_utf8_lossy(&key);
             let (kind, id) = name.split_at(name.find('/').map_or(0, |slash| slash + 1));
             let decoded = match kind {
-                ALERT_PREFIX => decode_record(&value, |alert: crate::Alert| {
+                ALERT_PREFIX => decode_json_record(&value, |alert: crate::Alert| {
                     alerts.insert(alert.fingerprint(), alert);
                 }),
                 DELIVERY_PREFIX => {
                     u64::from_str_radix(id, 16).map_err(|error| error.to_string()).and_then(|number| {
-                        decode_record(&value, |delivery| {
+                        decode_json_record(&value, |delivery| {
                             journal.insert(number, delivery);
                         })
                     })
                 }
-                FINDING_PREFIX => decode_record(&value, |record: KeyedRecord<(u64, String), Finding>| {
-                    findings.insert(record.key, record.value);
-                }),
-                LOG_PREFIX => decode_record(&value, |record: KeyedRecord<LogKey, LogEntry>| {
+                FINDING_PREFIX => {
+                    decode_json_record(&value, |record: KeyedRecord<(u64, String), Finding>| {
+                        findings.insert(record.key, record.value);
+                    })
+                }
+                LOG_PREFIX => decode_json_record(&value, |record: KeyedRecord<LogKey, LogEntry>| {
                     log.insert(record.key, record.value);
                 }),
-                INTENT_PREFIX => decode_record(&value, |record: KeyedRecord<LogKey, NotificationIntent>| {
-                    intents.insert(record.key, record.value);
-                }),
-                SILENCE_PREFIX => decode_record(&value, |silence: crate::Silence| {
+                INTENT_PREFIX => {
+                    decode_json_record(&value, |record: KeyedRecord<LogKey, NotificationIntent>| {
+                        intents.insert(record.key, record.value);
+                    })
+                }
+                SILENCE_PREFIX => decode_json_record(&value, |silence: crate::Silence| {
                     silences.insert(silence.id.clone(), Arc::new(silence));
                 }),
-                TIMER_PREFIX => decode_record(&value, |timer: TimerRecord| {
+                TIMER_PREFIX => decode_json_record(&value, |timer: TimerRecord| {
                     let id: GroupId = (timer.route, timer.labels);
                     timers.insert(id, timer.next);
                 }),
@@ -173,7 +178,7 @@ impl State {
     }
 }
 
-fn decode_record<T: DeserializeOwned>(bytes: &[u8], on_decoded: impl FnOnce(T)) -> Result<(), String> {
+fn decode_json_record<T: DeserializeOwned>(bytes: &[u8], on_decoded: impl FnOnce(T)) -> Result<(), String> {
     serde_json::from_slice(bytes).map(on_decoded).map_err(|error| error.to_string())
 }
 

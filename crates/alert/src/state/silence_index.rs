@@ -41,10 +41,10 @@ enum IndexKey<'a> {
 /// Returns the exact values or prefixes under which to index `matcher`: every value that it matches
 /// fits one of them. Returns no keys if the matcher accepts a missing label.
 fn index_keys_for_matcher(matcher: &Matcher) -> Vec<IndexKey<'_>> {
-    match (matcher.op(), matcher.regex()) {
+    match (matcher.match_op(), matcher.regex()) {
         _ if matcher.matches_empty() => Vec::new(),
         (MatchOp::Equal, _) => vec![IndexKey::Exact(matcher.value())],
-        (MatchOp::Regex, Some(regex)) => match regex.set_matches() {
+        (MatchOp::Regex, Some(regex)) => match regex.matching_literal_set() {
             Some(values) => values.iter().map(|value| IndexKey::Exact(value)).collect(),
             None => vec![IndexKey::Prefix(regex.literal_prefix())],
         },
@@ -55,7 +55,7 @@ fn index_keys_for_matcher(matcher: &Matcher) -> Vec<IndexKey<'_>> {
 impl SilenceIndex {
     fn new(silences: &[&Arc<Silence>], now: i64) -> Self {
         let mut key_counts: HashMap<(&str, IndexKey<'_>), usize> = HashMap::new();
-        for matcher in silences.iter().flat_map(|silence| silence.matchers_without_tenant()) {
+        for matcher in silences.iter().flat_map(|silence| silence.matchers_without_tenant_label()) {
             index_keys_for_matcher(matcher)
                 .into_iter()
                 .for_each(|key| *key_counts.entry((matcher.name(), key)).or_default() += 1);
@@ -64,7 +64,7 @@ impl SilenceIndex {
         let mut index = Self { built_at: now, ..Self::default() };
         for silence in silences {
             let choices = silence
-                .matchers_without_tenant()
+                .matchers_without_tenant_label()
                 .iter()
                 .map(|matcher| (matcher.name(), index_keys_for_matcher(matcher)));
             let best = choices.filter(|(_, keys)| !keys.is_empty()).min_by_key(|(name, keys)| {
@@ -129,7 +129,7 @@ impl PartialEq for LazySilenceIndex {
 }
 
 impl LazySilenceIndex {
-    pub(super) fn reset(&mut self) {
+    pub(super) fn invalidate(&mut self) {
         self.0 = None;
     }
 }

@@ -51,7 +51,7 @@ time_intervals:
   time_intervals: [{times: [{start_time: '08:00', end_time: '20:00'}]}]
 ";
 
-fn new_harness() -> Harness {
+fn new_notification_test_harness() -> Harness {
     let config = Config::parse(CONFIG, Path::new("")).unwrap();
     Harness { config, state: State::default(), in_flight: Vec::new() }
 }
@@ -107,7 +107,7 @@ impl Harness {
 
 #[test]
 fn many_alerts_are_grouped_into_one_notification() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     let texts: Vec<String> = (0..1000).map(|i| format!("alertname=A i={i}")).collect();
     harness.fire_alerts(0, &texts.iter().map(String::as_str).collect::<Vec<_>>());
 
@@ -129,7 +129,7 @@ fn many_alerts_are_grouped_into_one_notification() {
 
 #[test]
 fn resolved_alerts_are_notified_with_send_resolved() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     harness.fire_alerts(0, &["alertname=A severity=critical"]);
     assert_eq!(harness.flush_at_minute(1), ["pager 1+0 first notification"]);
     harness.finish_all_notifications(true);
@@ -155,7 +155,7 @@ fn resolved_alerts_are_notified_with_send_resolved() {
 
 #[test]
 fn a_failed_notification_is_retried_at_the_next_flush() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     harness.fire_alerts(0, &["alertname=A severity=critical"]);
     harness.flush_at_minute(1);
     harness.finish_all_notifications(false);
@@ -170,7 +170,7 @@ fn a_failed_notification_is_retried_at_the_next_flush() {
 
 #[test]
 fn a_notification_in_flight_is_not_duplicated() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     harness.fire_alerts(0, &["alertname=A"]);
     assert_eq!(harness.flush_at_minute(1).len(), 1);
 
@@ -182,7 +182,7 @@ fn a_notification_in_flight_is_not_duplicated() {
     assert_eq!(harness.flush_at_minute(7), Vec::<String>::new());
 
     // A notification without an outcome is retried after its deadline.
-    let mut lost = new_harness();
+    let mut lost = new_notification_test_harness();
     lost.fire_alerts(0, &["alertname=A"]);
     lost.flush_at_minute(1);
     lost.in_flight.clear();
@@ -191,8 +191,11 @@ fn a_notification_in_flight_is_not_duplicated() {
 
 /// Applies the pending changes to `records`, and returns the state that the next lease holder would
 /// restore from them.
-fn persist_and_restore(harness: &mut Harness, records: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> State {
-    for (key, value) in harness.state.take_changes() {
+fn persist_and_restore_alerting_state(
+    harness: &mut Harness,
+    records: &mut BTreeMap<Vec<u8>, Vec<u8>>,
+) -> State {
+    for (key, value) in harness.state.take_changed_records() {
         match value {
             Some(value) => records.insert(key, value),
             None => records.remove(&key),
@@ -204,12 +207,12 @@ fn persist_and_restore(harness: &mut Harness, records: &mut BTreeMap<Vec<u8>, Ve
 }
 
 #[test]
-fn the_whole_state_is_persisted() {
-    let mut harness = new_harness();
+fn the_whole_alerting_state_is_persisted() {
+    let mut harness = new_notification_test_harness();
     let mut records = BTreeMap::new();
     harness.fire_alerts(0, &["alertname=A i=1", "alertname=A i=2", "alertname=B severity=critical ü=\"\n"]);
     assert_eq!(harness.flush_at_minute(1).len(), 2);
-    let restored = persist_and_restore(&mut harness, &mut records);
+    let restored = persist_and_restore_alerting_state(&mut harness, &mut records);
     assert_eq!((&*restored.intents, &*restored.timers), (&*harness.state.intents, &*harness.state.timers));
 
     harness.finish_all_notifications(true);
@@ -227,28 +230,31 @@ fn the_whole_state_is_persisted() {
     });
 
     let matchers = parse_matchers("a=\"1\",b!=\"\\\"\",c=~\"x|y\",d!~\"z\"").unwrap();
-    harness.state.set_silence(Silence { matchers, ..maintenance_silence() }, "id", START).unwrap();
-    let mut successor = persist_and_restore(&mut harness, &mut records);
+    harness
+        .state
+        .create_or_update_silence(Silence { matchers, ..maintenance_silence() }, "id", START)
+        .unwrap();
+    let mut successor = persist_and_restore_alerting_state(&mut harness, &mut records);
     assert_eq!(successor.journal.values().next().unwrap().error.len(), 1000);
-    assert!(successor.take_changes().is_empty());
+    assert!(successor.take_changed_records().is_empty());
 
-    // The restored state differs from the original only in the groups, which are derived from the
-    // alerts and routes.
-    successor.resume_after_takeover(&harness.config, START + 2 * MINUTE);
+    // The restored alerting state differs from the original only in the alert groups, which are
+    // derived from the alerts and routes.
+    successor.resume_alerting_after_lease_takeover(&harness.config, START + 2 * MINUTE);
     assert_eq!(successor.groups.keys().collect::<Vec<_>>(), harness.state.groups.keys().collect::<Vec<_>>());
     successor.groups.clone_from(&harness.state.groups);
-    successor.take_changes();
+    successor.take_changed_records();
     assert_eq!(successor, harness.state);
 
     // The removal of an expired silence is persisted too.
-    harness.state.collect_garbage(START + 9000 * MINUTE);
+    harness.state.remove_expired_alerting_records(START + 9000 * MINUTE);
     harness.resolve_alert(3, "alertname=A i=1", 0);
-    assert_eq!(persist_and_restore(&mut harness, &mut records).silences.len(), 0);
+    assert_eq!(persist_and_restore_alerting_state(&mut harness, &mut records).silences.len(), 0);
 }
 
 #[test]
 fn a_takeover_neither_repeats_nor_loses_notifications() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     let mut records = BTreeMap::new();
     harness
         .fire_alerts(0, &["alertname=A severity=critical", "alertname=B severity=critical", "alertname=C"]);
@@ -261,10 +267,10 @@ fn a_takeover_neither_repeats_nor_loses_notifications() {
     let since = harness.in_flight[0].since;
 
     let extras = Extras { no_duplicate: BTreeSet::from(["slack".to_owned()]), ..Extras::default() };
-    harness.config = harness.config.clone().with_extras(extras).unwrap();
-    harness.state = persist_and_restore(&mut harness, &mut records);
+    harness.config = harness.config.clone().with_receiver_extensions(extras).unwrap();
+    harness.state = persist_and_restore_alerting_state(&mut harness, &mut records);
     harness.in_flight.clear();
-    harness.state.resume_after_takeover(&harness.config, START + 2 * MINUTE);
+    harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 2 * MINUTE);
 
     // The unfinished notification is resent at once, with the same idempotency key.
     assert_eq!(harness.flush_at_minute(2), ["pager 1+0 first notification"]);
@@ -276,7 +282,7 @@ fn a_takeover_neither_repeats_nor_loses_notifications() {
 
 #[test]
 fn alerts_survive_a_period_without_a_lease_holder() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     let mut records = BTreeMap::new();
     let alerts = vec![
         // Alert A is resent every minute, each time with a validity of four minutes.
@@ -288,8 +294,8 @@ fn alerts_survive_a_period_without_a_lease_holder() {
     ];
     harness.state.insert_alerts(&harness.config, alerts, START + 10 * MINUTE);
 
-    harness.state = persist_and_restore(&mut harness, &mut records);
-    harness.state.resume_after_takeover(&harness.config, START + 60 * MINUTE);
+    harness.state = persist_and_restore_alerting_state(&mut harness, &mut records);
+    harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 60 * MINUTE);
     assert_eq!(
         harness.flush_at_minute(61),
         ["pager 1+0 first notification"],
@@ -301,7 +307,7 @@ fn alerts_survive_a_period_without_a_lease_holder() {
 
 #[test]
 fn alert_resolved_before_first_flush_is_sent_only_with_firing_alerts() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     harness.fire_alerts(0, &["alertname=A severity=critical i=1", "alertname=A severity=critical i=2"]);
     harness.resolve_alert(1, "alertname=A severity=critical i=1", 0);
     assert_eq!(
@@ -310,7 +316,7 @@ fn alert_resolved_before_first_flush_is_sent_only_with_firing_alerts() {
         "the resolved alert is sent with the firing one"
     );
 
-    let mut alone = new_harness();
+    let mut alone = new_notification_test_harness();
     alone.fire_alerts(0, &["alertname=A severity=critical"]);
     alone.resolve_alert(1, "alertname=A severity=critical", 0);
     assert_eq!(alone.flush_at_minute(1), Vec::<String>::new());
@@ -318,7 +324,7 @@ fn alert_resolved_before_first_flush_is_sent_only_with_firing_alerts() {
 
 #[test]
 fn old_alerts_skip_group_wait() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     let old = alert_with_labels("alertname=A", -10, 1000);
     harness.state.insert_alerts(&harness.config, vec![old], START);
     assert_eq!(harness.flush_at_minute(0), ["slack 1+0 first notification"]);
@@ -341,9 +347,9 @@ pub(crate) fn maintenance_silence() -> Silence {
 
 #[test]
 fn silences_mute_alerts_until_they_are_replaced() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     let silence = maintenance_silence();
-    let id = harness.state.set_silence(silence.clone(), "id-1", START).unwrap();
+    let id = harness.state.create_or_update_silence(silence.clone(), "id-1", START).unwrap();
     harness.fire_alerts(0, &["alertname=A i=1", "alertname=A i=3"]);
 
     let suppressed = harness.state.suppression_for_alert(
@@ -357,25 +363,25 @@ fn silences_mute_alerts_until_they_are_replaced() {
 
     // Extending a silence keeps its ID. Changing its matchers expires it and creates a new one.
     let longer = Silence { id: id.clone(), ends_at: START + 60 * MINUTE, ..silence.clone() };
-    assert_eq!(harness.state.set_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
+    assert_eq!(harness.state.create_or_update_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
     let other = Silence { id, matchers: parse_matchers("a=b").unwrap(), ..silence.clone() };
-    assert_eq!(harness.state.set_silence(other, "id-2", START + MINUTE).unwrap(), "id-2");
+    assert_eq!(harness.state.create_or_update_silence(other, "id-2", START + MINUTE).unwrap(), "id-2");
     assert_eq!(harness.state.silences["id-1"].state_at(START + MINUTE), SilenceState::Expired);
     assert_eq!(harness.flush_at_minute(6), ["slack 2+0 new alerts added"]);
 
     let empty = Silence { matchers: parse_matchers("a=~\".*\"").unwrap(), ..silence };
-    let error = harness.state.set_silence(empty, "id-3", START).unwrap_err();
+    let error = harness.state.create_or_update_silence(empty, "id-3", START).unwrap_err();
     assert_eq!(error, "invalid silence: matcher set 0: at least one matcher must not match the empty string");
 }
 
 #[test]
 fn scheduled_silences_mute_only_within_their_intervals() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     // `START` is 17:55 UTC, so the schedule begins five minutes into the test.
     let evening = r#"[{"times": [{"start_time": "18:00", "end_time": "19:00"}]}]"#;
     let schedule = Some(crate::Schedule::parse(evening).unwrap());
     let silence = Silence { ends_at: START + 9000 * MINUTE, schedule, ..maintenance_silence() };
-    let id = harness.state.set_silence(silence.clone(), "id-1", START).unwrap();
+    let id = harness.state.create_or_update_silence(silence.clone(), "id-1", START).unwrap();
     harness.fire_alerts(0, &["alertname=A"]);
 
     let day = 24 * 60;
@@ -388,7 +394,7 @@ fn scheduled_silences_mute_only_within_their_intervals() {
 
     // An update without a schedule keeps the existing one.
     let longer = Silence { id: id.clone(), schedule: None, ends_at: START + 9999 * MINUTE, ..silence };
-    assert_eq!(harness.state.set_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
+    assert_eq!(harness.state.create_or_update_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
     assert!(harness.state.silences[&id].schedule.is_some());
     assert!(harness.state.expire_silence(&id, START + 2 * MINUTE));
     assert_eq!(harness.state.silences[&id].state_at(START + 3 * MINUTE), SilenceState::Expired);
@@ -396,7 +402,7 @@ fn scheduled_silences_mute_only_within_their_intervals() {
 
 #[test]
 fn a_source_alert_inhibits_its_targets() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     harness.fire_alerts(
         0,
         &["alertname=Outage zone=a", "alertname=Slow zone=a", "alertname=Slow zone=b", "alertname=Bare"],
@@ -413,7 +419,7 @@ fn a_source_alert_inhibits_its_targets() {
 
 #[test]
 fn time_intervals_mute_routes() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     harness.fire_alerts(0, &["alertname=A team=night"]);
     assert_eq!(harness.flush_at_minute(1), Vec::<String>::new());
     assert_eq!(harness.state.groups.values().next().unwrap().muted_by, ["day"]);
@@ -423,7 +429,7 @@ fn time_intervals_mute_routes() {
 
 #[test]
 fn long_annotations_are_truncated_and_old_state_expires() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     let annotations = Labels::from_pairs([("a", "é".repeat(500_000))]).unwrap();
     let long = Alert { annotations, ..alert_with_labels("alertname=A", 0, 5) };
     harness.state.insert_alerts(&harness.config, vec![long], START);
@@ -449,15 +455,15 @@ fn long_annotations_are_truncated_and_old_state_expires() {
     harness.flush_at_minute(1);
     harness.finish_all_notifications(true);
     harness.flush_at_minute(6);
-    harness.state.collect_garbage(START + 40 * MINUTE);
+    harness.state.remove_expired_alerting_records(START + 40 * MINUTE);
     assert!(harness.state.alerts.is_empty());
-    harness.state.collect_garbage(START + 200 * MINUTE);
+    harness.state.remove_expired_alerting_records(START + 200 * MINUTE);
     assert!(harness.state.log.is_empty());
 }
 
 #[test]
 fn clock_rewind_does_not_delay_notifications() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     let ahead = 40 * 24 * 60;
     // Alert A starts before the clock jumps ahead and is notified after the jump. Alert B starts
     // after the jump.
@@ -468,8 +474,8 @@ fn clock_rewind_does_not_delay_notifications() {
     assert_eq!(harness.flush_at_minute(ahead + 1), ["slack 1+0 first notification"]);
 
     // The clock is corrected with one notification in flight, with and without a restart.
-    let mut restarted = Harness { state: harness.state.clone(), ..new_harness() };
-    restarted.state.resume_after_takeover(&restarted.config, START + 3 * MINUTE);
+    let mut restarted = Harness { state: harness.state.clone(), ..new_notification_test_harness() };
+    restarted.state.resume_alerting_after_lease_takeover(&restarted.config, START + 3 * MINUTE);
     harness.state.rewind_future_timestamps(&harness.config, START + 3 * MINUTE);
     for harness in [&mut harness, &mut restarted] {
         harness.finish_all_notifications(true);
@@ -513,7 +519,7 @@ impl Harness {
 
 #[test]
 fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     let mut records = BTreeMap::new();
     let alerts =
         vec![resent_alert("Rule", Expiry::Held, 0, 4), resent_alert("Posted", Expiry::Unknown, 0, 4)];
@@ -527,8 +533,8 @@ fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
 
     // The quorum returns, and another node takes the lease: the rule gets four more minutes to
     // resend its alert.
-    harness.state = persist_and_restore(&mut harness, &mut records);
-    harness.state.resume_after_takeover(&harness.config, START + 50 * MINUTE);
+    harness.state = persist_and_restore_alerting_state(&mut harness, &mut records);
+    harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 50 * MINUTE);
     assert_eq!(harness.expire_and_list_firing_alerts(54, Some(50)), "Rule");
     assert_eq!(harness.flush_at_minute(54), Vec::<String>::new());
     assert_eq!(harness.expire_and_list_firing_alerts(59, Some(50)), "");
@@ -537,7 +543,7 @@ fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
 
 #[test]
 fn rule_alert_resolves_immediately_even_without_quorum() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     harness.state.insert_alerts(&harness.config, vec![resent_alert("Rule", Expiry::Held, 0, 4)], START);
     harness.resolve_alert(9, "alertname=Rule severity=critical", 0);
     assert_eq!(harness.expire_and_list_firing_alerts(9, None), "");
@@ -545,7 +551,7 @@ fn rule_alert_resolves_immediately_even_without_quorum() {
 
 #[test]
 fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     let mut records = BTreeMap::new();
     let mut writes = Vec::new();
     for minute in 0..100 {
@@ -562,12 +568,12 @@ fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
             harness
                 .state
                 .clone()
-                .take_changes()
+                .take_changed_records()
                 .iter()
                 .filter(|(key, _)| key.starts_with(b"alert/"))
                 .map(|_| minute),
         );
-        persist_and_restore(&mut harness, &mut records);
+        persist_and_restore_alerting_state(&mut harness, &mut records);
     }
     assert_eq!(
         writes,
@@ -580,10 +586,10 @@ fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
         ..resent_alert("Rule", Expiry::Held, 99, 4)
     };
     harness.state.insert_alerts(&harness.config, vec![changed], START + 99 * MINUTE);
-    harness.state = persist_and_restore(&mut harness, &mut records);
+    harness.state = persist_and_restore_alerting_state(&mut harness, &mut records);
     assert!(harness.state.alerts.values().any(|alert| !alert.annotations.is_empty()));
 
-    harness.state.resume_after_takeover(&harness.config, START + 100 * MINUTE);
+    harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 100 * MINUTE);
     assert_eq!(harness.expire_and_list_firing_alerts(103, Some(100)), "Posted Rule Slow");
     assert_eq!(harness.expire_and_list_firing_alerts(159, Some(100)), "Slow");
     assert_eq!(harness.expire_and_list_firing_alerts(160, Some(100)), "");
@@ -600,14 +606,14 @@ fn records_without_an_expiry_field_expire_by_ends_at() {
         (format!("alert/{name}").into_bytes(), text.into_bytes())
     };
     let (state, errors) = State::from_records([record("Firing", 10, 14), record("Expired", 0, 4)]);
-    let mut harness = Harness { state, ..new_harness() };
-    harness.state.resume_after_takeover(&harness.config, START + 20 * MINUTE);
+    let mut harness = Harness { state, ..new_notification_test_harness() };
+    harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 20 * MINUTE);
     assert_eq!((harness.expire_and_list_firing_alerts(21, None).as_str(), errors), ("Firing", Vec::new()));
 }
 
 #[test]
 fn resolved_alerts_are_evicted_and_small_tenants_have_a_reserve() {
-    let mut harness = new_harness();
+    let mut harness = new_notification_test_harness();
     harness.fire_alerts(0, &["alertname=Known severity=critical"]);
     harness.flush_at_minute(1);
     harness.finish_all_notifications(true);

@@ -8,13 +8,13 @@ const RFC3339: &str = "2006-01-02T15:04:05Z07:00";
 
 /// Returns the template data `derived`, with each value replaced by the corresponding value of
 /// `payload` if their types match.
-pub(super) fn overlay_payload(derived: &Value, payload: &Json) -> Value {
+pub(super) fn override_with_webhook_payload(derived: &Value, payload: &Json) -> Value {
     match (derived, payload) {
-        (Value::Text(_), Json::String(text)) => Value::text(text),
+        (Value::Text(_), Json::String(text)) => Value::new_text(text),
         (Value::Time(time), Json::String(text)) => {
             Value::Time(Time::parse(RFC3339, text).unwrap_or_else(|_| time.clone()))
         }
-        (Value::Map(map), Json::Object(pairs)) => Value::string_map(
+        (Value::Map(map), Json::Object(pairs)) => Value::new_string_map(
             map.kind,
             pairs.iter().map(|(name, value)| (name.as_str(), value.as_str().unwrap_or_default())),
         ),
@@ -23,14 +23,13 @@ pub(super) fn overlay_payload(derived: &Value, payload: &Json) -> Value {
             list.items
                 .iter()
                 .zip(items)
-                .map(|(item, payload_item)| overlay_payload(item, payload_item))
+                .map(|(item, payload_item)| override_with_webhook_payload(item, payload_item))
                 .collect(),
         ),
         (Value::Struct(record), Json::Object(_)) => {
-            let fields = record
-                .fields
-                .iter()
-                .map(|field| (field.name, field.json, overlay_payload(&field.value, &payload[field.json])));
+            let fields = record.fields.iter().map(|field| {
+                (field.name, field.json, override_with_webhook_payload(&field.value, &payload[field.json]))
+            });
             Value::new_struct(record.kind, fields.collect())
         }
         _ => derived.clone(),

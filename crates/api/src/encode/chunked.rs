@@ -13,10 +13,10 @@ use super::{
 pub(crate) trait ChunkedEncoder {
     /// Appends to `out` until it holds at least `target` bytes or the body is complete. Returns
     /// whether the body is complete.
-    fn fill_chunk(&mut self, out: &mut String, target: usize) -> bool;
+    fn encode_next_chunk(&mut self, out: &mut String, target: usize) -> bool;
 
     /// Returns the number of series or elements that have not been encoded yet.
-    fn remaining_items(&self) -> usize;
+    fn unencoded_element_count(&self) -> usize;
 }
 
 /// Encodes a query result in chunks.
@@ -82,7 +82,7 @@ impl ResultEncoder {
 }
 
 impl ChunkedEncoder for ResultEncoder {
-    fn remaining_items(&self) -> usize {
+    fn unencoded_element_count(&self) -> usize {
         match &self.remaining {
             RemainingResult::Vector(samples) => samples.len(),
             RemainingResult::Matrix(series) => series.len(),
@@ -90,7 +90,7 @@ impl ChunkedEncoder for ResultEncoder {
         }
     }
 
-    fn fill_chunk(&mut self, out: &mut String, target: usize) -> bool {
+    fn encode_next_chunk(&mut self, out: &mut String, target: usize) -> bool {
         if !self.has_started {
             out.push_str(r#"{"status":"success","data":{"resultType":"#);
             out.push_str(match &self.remaining {
@@ -166,11 +166,11 @@ impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ListEncoder<I, F> {
 }
 
 impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ChunkedEncoder for ListEncoder<I, F> {
-    fn remaining_items(&self) -> usize {
+    fn unencoded_element_count(&self) -> usize {
         self.remaining.len()
     }
 
-    fn fill_chunk(&mut self, out: &mut String, target: usize) -> bool {
+    fn encode_next_chunk(&mut self, out: &mut String, target: usize) -> bool {
         if !self.has_started {
             out.reserve((self.remaining.len() * ELEMENT_BYTES).min(target));
             out.push_str(r#"{"status":"success","data":["#);
@@ -215,11 +215,11 @@ fn push_query_stats(out: &mut String, stats: &QueryStats) {
     let sum_steps = |count: fn(&StepSamples) -> u64| {
         if stats.steps.is_empty() { stats.samples } else { stats.steps.iter().map(count).sum() }
     };
-    push_samples_per_step(out, "totalQueryableSamplesPerStep", &stats.steps, |step| step.total);
+    push_step_sample_counts_json(out, "totalQueryableSamplesPerStep", &stats.steps, |step| step.total);
     out.push_str(r#""totalQueryableSamples":"#);
     push_unsigned(out, sum_steps(|step| step.total));
     out.push(',');
-    push_samples_per_step(out, "samplesReadPerStep", &stats.steps, |step| step.new);
+    push_step_sample_counts_json(out, "samplesReadPerStep", &stats.steps, |step| step.new);
     out.push_str(r#""samplesRead":"#);
     push_unsigned(out, sum_steps(|step| step.new));
     out.push_str(r#","peakSamples":"#);
@@ -235,7 +235,7 @@ fn push_query_stats(out: &mut String, stats: &QueryStats) {
 
 /// Appends the sample count of each evaluation step as `"name":[[time,samples],…],`, unless there
 /// are no steps.
-fn push_samples_per_step(
+fn push_step_sample_counts_json(
     out: &mut String,
     name: &str,
     steps: &[StepSamples],
@@ -306,7 +306,7 @@ mod tests {
         let encode_list = |items: &[&'static str], target| {
             let push_item = |out: &mut String, text: &&str| push_json_string(out, text);
             let mut list = ListEncoder::new(items.to_vec(), push_item, &["cut".into()], &["eu".into()]);
-            encode_to_string(|out| while !list.fill_chunk(out, target) {})
+            encode_to_string(|out| while !list.encode_next_chunk(out, target) {})
         };
         let envelope = |data| {
             format!(r#"{{"status":"success","data":{data},"missingRegions":["eu"],"warnings":["cut"]}}"#)
@@ -323,7 +323,7 @@ mod tests {
         let mut chunk_count = 0;
         loop {
             let mut chunk = String::new();
-            let done = encoder.fill_chunk(&mut chunk, target);
+            let done = encoder.encode_next_chunk(&mut chunk, target);
             whole.push_str(&chunk);
             chunk_count += 1;
             if done {

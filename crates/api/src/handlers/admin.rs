@@ -35,7 +35,10 @@ pub(crate) async fn delete_series(State(state): SharedState, params: Params) -> 
     if selectors.iter().flatten().any(|matcher| matcher.name() == REGION_LABEL) {
         if state.federation.local_region() == LocalRegion::Unknown {
             // Probing the regions reveals which of them is this cluster.
-            futures::future::join_all(regions.iter().map(|region| region.link.probe_status(&tenant))).await;
+            futures::future::join_all(
+                regions.iter().map(|region| region.link.probe_region_endpoints(&tenant)),
+            )
+            .await;
         }
         let local = match state.federation.local_region() {
             // Treat an unnamed cluster as one whose region name is unknown: another frontend may
@@ -50,7 +53,7 @@ pub(crate) async fn delete_series(State(state): SharedState, params: Params) -> 
         }
     }
 
-    tracing::info!(%tenant, selectors = params.selector_texts()?.join(" "), start = range.after.saturating_add(1), end = range.until, "deleting series in this cluster");
+    tracing::info!(%tenant, selectors = params.match_param_values()?.join(" "), start = range.after.saturating_add(1), end = range.until, "deleting series in this cluster");
     state.storage.delete_series(&tenant, &selectors, range).await?;
     let warning = (!regions.is_empty())
         .then_some([(query::headers::WARNING, "series of other regions were not deleted")]);

@@ -10,7 +10,7 @@ pub(crate) mod tenant_config;
 
 use std::collections::BTreeMap;
 
-use alert::{AlertStatus, Alerting, GroupStatus, matches_value};
+use alert::{AlertStatus, Alerting, GroupStatus, matches_label_value};
 use axum::extract::{Request, State};
 use axum::response::Response;
 use bytes::Bytes;
@@ -33,22 +33,22 @@ const ZERO_TIME: i64 = -62_135_596_800_000;
 
 /// Returns the handle to the alerts and silences of the request's tenant, or `None` if alerting is
 /// disabled in this process.
-pub(super) fn tenant_alerting(state: &ApiState, params: &Params) -> Option<Alerting> {
+pub(super) fn alerting_handle_for_tenant(state: &ApiState, params: &Params) -> Option<Alerting> {
     Some(state.rules.as_ref()?.alerting.for_tenant(params.alerting_tenant.clone()))
 }
 
-/// Returns the alerting handle for a request that changes state. Unlike [`tenant_alerting`], fails
-/// if this process has no alerting.
-pub(super) fn require_alerting(
+/// Returns the alerting handle for a request that changes state. Unlike
+/// [`alerting_handle_for_tenant`], fails if this process has no alerting.
+pub(super) fn require_alerting_handle(
     state: &ApiState,
     request: &http::request::Parts,
 ) -> Result<Alerting, RequestRejection> {
-    require_tenant_alerting(state, alerting_tenant(request, state)?)
+    require_alerting_handle_for_tenant(state, alerting_tenant(request, state)?)
 }
 
 /// Returns the alerting handle for `tenant`, or for all tenants with `None`. Fails if this process
 /// has no alerting.
-pub(super) fn require_tenant_alerting(
+pub(super) fn require_alerting_handle_for_tenant(
     state: &ApiState,
     tenant: Option<TenantId>,
 ) -> Result<Alerting, RequestRejection> {
@@ -76,7 +76,7 @@ fn parse_matchers_param(params: &Params, name: &str) -> Result<Vec<Matcher>, Str
 /// Returns whether all `matchers` match the values returned by `label`. A missing label counts as
 /// empty.
 fn all_matchers_match<'l>(matchers: &[Matcher], label: impl Fn(&str) -> Option<&'l str>) -> bool {
-    matchers.iter().all(|matcher| matches_value(matcher, label(matcher.name()).unwrap_or_default()))
+    matchers.iter().all(|matcher| matches_label_value(matcher, label(matcher.name()).unwrap_or_default()))
 }
 
 /// The labels of each Alertmanager receiver, by receiver name.
@@ -140,17 +140,17 @@ impl AlertFilter {
 }
 
 /// Appends a string map as a JSON object. Unlike a label set, it keeps its empty values.
-fn push_string_map(out: &mut String, map: &BTreeMap<String, String>) {
+fn push_json_string_map(out: &mut String, map: &BTreeMap<String, String>) {
     push_string_pairs(out, map.iter().map(|(name, value)| (name.as_str(), value.as_str())));
 }
 
-fn push_receiver_name(out: &mut String, name: &str) {
+fn push_receiver_json(out: &mut String, name: &str) {
     out.push_str(r#"{"name":"#);
     push_json_string(out, name);
     out.push('}');
 }
 
-fn push_string_field(out: &mut String, name: &str, value: &str) {
+fn push_json_string_field(out: &mut String, name: &str, value: &str) {
     out.push(',');
     push_json_string(out, name);
     out.push(':');
@@ -163,15 +163,15 @@ pub(crate) fn format_date_time(ms: i64) -> String {
     format!("{}.{:03}Z", text.trim_end_matches('Z'), ms.rem_euclid(1000))
 }
 
-fn push_alert(out: &mut String, status: &AlertStatus, muted_by: &[String]) {
+fn push_alert_json(out: &mut String, status: &AlertStatus, muted_by: &[String]) {
     let AlertStatus { alert, suppressed, receivers } = status;
     out.push_str(r#"{"annotations":"#);
     push_labels(out, &alert.annotations);
-    push_string_field(out, "endsAt", &format_date_time(alert.ends_at));
-    push_string_field(out, "fingerprint", &format!("{:016x}", alert.fingerprint()));
+    push_json_string_field(out, "endsAt", &format_date_time(alert.ends_at));
+    push_json_string_field(out, "fingerprint", &format!("{:016x}", alert.fingerprint()));
     out.push_str(r#","receivers":"#);
-    push_json_array(out, receivers, |out, name| push_receiver_name(out, name));
-    push_string_field(out, "startsAt", &format_date_time(alert.starts_at));
+    push_json_array(out, receivers, |out, name| push_receiver_json(out, name));
+    push_json_string_field(out, "startsAt", &format_date_time(alert.starts_at));
 
     out.push_str(r#","status":{"inhibitedBy":"#);
     push_json_strings(out, suppressed.inhibited_by.iter().map(|by| format!("{by:016x}")));
@@ -181,12 +181,12 @@ fn push_alert(out: &mut String, status: &AlertStatus, muted_by: &[String]) {
     push_json_strings(out, &suppressed.silenced_by);
     let is_active =
         suppressed.silenced_by.is_empty() && suppressed.inhibited_by.is_empty() && muted_by.is_empty();
-    push_string_field(out, "state", if is_active { "active" } else { "suppressed" });
+    push_json_string_field(out, "state", if is_active { "active" } else { "suppressed" });
     out.push('}');
 
-    push_string_field(out, "updatedAt", &format_date_time(alert.updated_at));
+    push_json_string_field(out, "updatedAt", &format_date_time(alert.updated_at));
     if !alert.generator_url.is_empty() {
-        push_string_field(out, "generatorURL", &alert.generator_url);
+        push_json_string_field(out, "generatorURL", &alert.generator_url);
     }
     out.push_str(r#","labels":"#);
     push_labels(out, &alert.labels);
@@ -198,7 +198,9 @@ pub(crate) async fn list_alerts(
     params: Params,
 ) -> Result<Response, RequestRejection> {
     let filter = AlertFilter::from_params(&params)?;
-    let Some(alerting) = tenant_alerting(&state, &params) else { return Ok(json_response("[]".into())) };
+    let Some(alerting) = alerting_handle_for_tenant(&state, &params) else {
+        return Ok(json_response("[]".into()));
+    };
     let snapshot = alerting.snapshot_firing_alerts().await;
 
     let text = run_on_query_thread(move || {
@@ -208,21 +210,21 @@ pub(crate) async fn list_alerts(
             filter.matches_alert_state(status) && filter.matches_receivers(&status.receivers, &receivers)
         });
         let mut out = String::new();
-        push_json_array(&mut out, &alerts, |out, status| push_alert(out, status, &[]));
+        push_json_array(&mut out, &alerts, |out, status| push_alert_json(out, status, &[]));
         out
     });
     Ok(json_response(text.await?))
 }
 
-fn push_alert_group(out: &mut String, group: &GroupStatus) {
+fn push_alert_group_json(out: &mut String, group: &GroupStatus) {
     out.push_str(r#"{"alerts":"#);
-    push_json_array(out, &group.alerts, |out, status| push_alert(out, status, &group.muted_by));
+    push_json_array(out, &group.alerts, |out, status| push_alert_json(out, status, &group.muted_by));
     out.push_str(r#","labels":"#);
     push_labels(out, &group.labels);
     out.push_str(r#","receiver":"#);
-    push_receiver_name(out, &group.receiver);
+    push_receiver_json(out, &group.receiver);
     out.push_str(r#","routeLabels":"#);
-    push_string_map(out, &group.route_labels);
+    push_json_string_map(out, &group.route_labels);
     out.push('}');
 }
 
@@ -232,7 +234,9 @@ pub(crate) async fn list_alert_groups(
 ) -> Result<Response, RequestRejection> {
     let filter = AlertFilter::from_params(&params)?;
     let muted = bool_param_or_true(&params, "muted");
-    let Some(alerting) = tenant_alerting(&state, &params) else { return Ok(json_response("[]".into())) };
+    let Some(alerting) = alerting_handle_for_tenant(&state, &params) else {
+        return Ok(json_response("[]".into()));
+    };
     let snapshot = alerting.snapshot_firing_alerts().await;
 
     let text = run_on_query_thread(move || {
@@ -246,7 +250,7 @@ pub(crate) async fn list_alert_groups(
             !group.alerts.is_empty() && (muted || group.muted_by.is_empty())
         });
         let mut out = String::new();
-        push_json_array(&mut out, &groups, push_alert_group);
+        push_json_array(&mut out, &groups, push_alert_group_json);
         out
     });
     Ok(json_response(text.await?))
@@ -259,16 +263,18 @@ pub(crate) async fn list_receivers(
     let to_rejection =
         |error| RequestRejection::bad_request(format!("failed to parse receiver_matchers param: {error}"));
     let matchers = parse_matchers_param(&params, "receiver_matchers").map_err(to_rejection)?;
-    let mut receivers =
-        tenant_alerting(&state, &params).as_ref().map(Alerting::list_receivers).unwrap_or_default();
+    let mut receivers = alerting_handle_for_tenant(&state, &params)
+        .as_ref()
+        .map(Alerting::list_receivers)
+        .unwrap_or_default();
     receivers
         .retain(|(_, labels)| all_matchers_match(&matchers, |name| labels.get(name).map(String::as_str)));
 
     let mut out = String::new();
     push_json_array(&mut out, &receivers, |out, (name, labels)| {
         out.push_str(r#"{"labels":"#);
-        push_string_map(out, labels);
-        push_string_field(out, "name", name);
+        push_json_string_map(out, labels);
+        push_json_string_field(out, "name", name);
         out.push('}');
     });
     Ok(json_response(out))
@@ -277,12 +283,14 @@ pub(crate) async fn list_receivers(
 /// Returns Alertmanager's status: the version information and the configuration, with secrets
 /// masked.
 pub(crate) async fn get_alertmanager_status(State(state): SharedState, params: Params) -> Response {
-    let config =
-        tenant_alerting(&state, &params).as_ref().map(Alerting::masked_config_yaml).unwrap_or_default();
+    let config = alerting_handle_for_tenant(&state, &params)
+        .as_ref()
+        .map(Alerting::masked_config_yaml)
+        .unwrap_or_default();
     let mut out = String::from(r#"{"cluster":{"status":"disabled","peers":[]},"config":{"original":"#);
     push_json_string(&mut out, &config);
     out.push('}');
-    push_string_field(&mut out, "uptime", &format_date_time((state.runtime_info)().start_ms));
+    push_json_string_field(&mut out, "uptime", &format_date_time((state.runtime_info)().start_ms));
 
     let build = &state.build;
     out.push_str(r#","versionInfo":{"version":"#);
@@ -294,7 +302,7 @@ pub(crate) async fn get_alertmanager_status(State(state): SharedState, params: P
         ("buildDate", &build.build_date),
         ("goVersion", &build.compiler),
     ] {
-        push_string_field(&mut out, name, value);
+        push_json_string_field(&mut out, name, value);
     }
     out.push_str("}}");
     json_response(out)

@@ -28,7 +28,7 @@ struct BackfillReport {
 }
 
 impl BackfillReport {
-    fn add_write_report(&mut self, report: &WriteReport) {
+    fn add_written_and_rejected_counts(&mut self, report: &WriteReport) {
         self.samples += report.written.samples + report.written.histograms;
         self.rejected += report.rejected.values().sum::<u64>();
         if self.first_reason.is_empty() {
@@ -72,7 +72,7 @@ pub(crate) async fn backfill_rules(State(state): SharedState, params: Params) ->
     let defaults = Defaults { interval, query_offset: 0 };
     let groups =
         Group::from_rule_file(params.get("file"), &file, defaults, options).map_err(ApiError::bad_data)?;
-    let groups: Vec<Group> = groups.into_iter().map(|group| group.with_scope(scope)).collect();
+    let groups: Vec<Group> = groups.into_iter().map(|group| group.with_region_scope(scope)).collect();
     ruler::check_global_rule_names(&groups).map_err(ApiError::bad_data)?;
 
     let mut report = BackfillReport::default();
@@ -111,7 +111,7 @@ async fn backfill_rule(
         return Ok(());
     }
 
-    let local = state.local_frontend.for_rules(std::sync::Arc::clone(&state.federation));
+    let local = state.local_frontend.frontend_for_local_rules(std::sync::Arc::clone(&state.federation));
     let frontend = if group.scope == RuleScope::Local { &local } else { &state.frontend };
     let outcome = frontend
         .range_query(&rule.expr, first, end, group.interval, &Options::for_tenant(tenant.clone()))
@@ -123,17 +123,19 @@ async fn backfill_rule(
     let new_batch = || WriteBatch { backfill: true, ..WriteBatch::new(tenant.clone()) };
     let mut batch = new_batch();
     for series in matrix {
-        let labels = rule.recorded_labels(&series.labels).map_err(ApiError::bad_data)?;
+        let labels = rule.recording_rule_output_labels(&series.labels).map_err(ApiError::bad_data)?;
         let floats = series.floats.iter();
         let floats = floats.map(|point| Sample { timestamp: point.timestamp, value: point.value });
         let histograms = series.histograms.iter().map(|point| (point.timestamp, point.histogram.clone()));
         batch.push(&labels, floats, histograms);
         if batch.samples.len() + batch.histograms.len() >= BATCH_SAMPLES {
-            report.add_write_report(&state.sink.write(std::mem::replace(&mut batch, new_batch())).await?);
+            report.add_written_and_rejected_counts(
+                &state.sink.write(std::mem::replace(&mut batch, new_batch())).await?,
+            );
         }
     }
     if !batch.series.is_empty() {
-        report.add_write_report(&state.sink.write(batch).await?);
+        report.add_written_and_rejected_counts(&state.sink.write(batch).await?);
     }
     Ok(())
 }

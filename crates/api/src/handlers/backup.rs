@@ -25,14 +25,14 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
     const GROUP: &[Parameter] = &[required_param("group", "0")];
     table
-        .with_scope(AccessScope::Node)
+        .with_access_scope(AccessScope::Node)
         .add_route(
             "/api/v1/admin/tsdb/backup/plan",
             POST,
             &[],
             ResponseMedia::Json,
             "The Raft groups that a backup exports (--web.enable-admin-api)",
-            post(plan_backup),
+            post(serve_backup_plan),
         )
         .add_route(
             "/api/v1/admin/tsdb/backup/export",
@@ -49,7 +49,7 @@ pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
             &[],
             ResponseMedia::Empty,
             "Records that a backup is complete (--web.enable-admin-api)",
-            post(complete_backup),
+            post(record_backup_completion),
         )
 }
 
@@ -58,7 +58,7 @@ fn require_backup_source(state: &ApiState) -> Result<&dyn BackupSource, ApiError
     state.storage.backup_source().ok_or_else(|| ApiError::bad_data("this node belongs to no cluster"))
 }
 
-async fn plan_backup(State(state): SharedState) -> Result<Response, ApiError> {
+async fn serve_backup_plan(State(state): SharedState) -> Result<Response, ApiError> {
     let plan = require_backup_source(&state)?.backup_plan().await?;
     Ok(success_response(|out| {
         *out += &serde_json::json!({"clusterId": plan.cluster_id, "groups": plan.groups}).to_string()
@@ -103,7 +103,7 @@ async fn export_raft_group(
         .into_response())
 }
 
-async fn complete_backup(State(state): SharedState) -> Result<Response, ApiError> {
+async fn record_backup_completion(State(state): SharedState) -> Result<Response, ApiError> {
     require_backup_source(&state)?.record_manual_backup().await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

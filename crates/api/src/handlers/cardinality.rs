@@ -79,7 +79,7 @@ pub(crate) fn add_cardinality_routes(table: RouteTable) -> RouteTable {
         ),
     ];
     rows.into_iter().fold(
-        table.with_scope(AccessScope::TenantRead),
+        table.with_access_scope(AccessScope::TenantRead),
         |table, (path, parameters, summary, handler)| {
             table.add_route(
                 &format!("/api/v1/{path}"),
@@ -147,7 +147,7 @@ async fn count_series(state: &ApiState, request: CardinalityRequest) -> Result<C
 }
 
 /// Returns the `limit` names with the highest rank, in descending order. Ties are ordered by name.
-fn top_ranked_names<'n, R: Ord>(
+fn select_top_ranked_names<'n, R: Ord>(
     ranked: impl Iterator<Item = (&'n str, R)>,
     limit: usize,
 ) -> Vec<(&'n str, R)> {

@@ -148,7 +148,7 @@ fn push_cluster_status(out: &mut String, status: &ClusterStatus, notes: &[String
 /// its cluster.
 pub(crate) async fn get_cluster_status(State(state): SharedState) -> Response {
     let status = state.cluster.cluster_status().await;
-    let notes = state.cluster.operator_notices();
+    let notes = state.cluster.admin_status_notices();
     success_response(|out| push_cluster_status(out, &status, &notes))
 }
 
@@ -162,11 +162,11 @@ pub(crate) async fn change_cluster_settings(
     params: Params,
 ) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin_enabled)?;
-    let changes: Vec<(String, String)> = params.pairs().to_vec();
+    let changes: Vec<(String, String)> = params.name_value_pairs().to_vec();
     if changes.is_empty() {
         return Err(Failure::invalid("no setting provided: cluster/settings?KEY=VALUE").into());
     }
-    state.cluster.change_settings(changes).await?;
+    state.cluster.change_cluster_settings(changes).await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 

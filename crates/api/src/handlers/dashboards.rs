@@ -36,7 +36,7 @@ async fn load_dashboard_catalog(state: &ApiState) -> Result<(Catalog, Vec<String
         let mut catalog = Catalog::new();
         let mut warnings = Vec::new();
         for file in files {
-            let added = file.parse_summary().and_then(|summary| {
+            let added = file.parse_dashboard_summary().and_then(|summary| {
                 let uid = summary.uid.clone().unwrap_or_default();
                 match catalog.get(&uid) {
                     Some((other, _)) => Err(format!("{} has the same uid", other.source)),

@@ -13,9 +13,9 @@ use crate::state::SharedState;
 
 pub(crate) async fn query_explain(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let now = state.clock.now_ms();
-    let time_ms = params.parse_time_or("time", now)?;
-    let start = params.parse_time_or("start", time_ms)?;
-    let end = params.parse_time_or("end", time_ms)?;
+    let time_ms = params.parse_time_or_default("time", now)?;
+    let start = params.parse_time_or_default("start", time_ms)?;
+    let end = params.parse_time_or_default("end", time_ms)?;
     let step_ns = match params.get("step") {
         "" => 1_000_000,
         step => parse_duration_ns(step).map_err(|error| ApiError::invalid_parameter("step", error))?,

@@ -49,9 +49,10 @@ async fn build_federate_response(
     let content_type = exposition.content_type();
 
     let now = state.clock.now_ms();
-    let range = TimeRange::closed(now.saturating_sub(state.frontend.config().lookback_ms), now);
+    let range =
+        TimeRange::from_inclusive_bounds(now.saturating_sub(state.frontend.config().lookback_ms), now);
     let mut selections = Vec::new();
-    for text in params.selector_texts()? {
+    for text in params.match_param_values()? {
         let matchers = state.frontend.parse_selector(text).map_err(|error| match error {
             QueryError::Parse(message) => ApiError::bad_data(message),
             other => other.into(),
@@ -62,8 +63,10 @@ async fn build_federate_response(
     let mut series = FederatedSeries::new();
     let options = parse_query_options(params)?;
     if !selections.is_empty() {
-        series =
-            state.frontend.select_raw("federate", selections, &options, series, record_latest_sample).await?;
+        series = state
+            .frontend
+            .select_raw_samples("federate", selections, &options, series, record_latest_sample)
+            .await?;
     }
 
     let external = external_labels(state);
@@ -78,7 +81,7 @@ async fn build_federate_response(
                 LatestValue::Histogram(histogram) => Value::Histogram(histogram),
             };
             exposition.add_series(&name, pairs, value, timestamp);
-            query::yield_if_slice_expired();
+            query::yield_if_time_slice_expired();
         }
         exposition.finish()
     });

@@ -94,7 +94,10 @@ pub(crate) async fn list_ha_pairs(State(state): SharedState, request: Request) -
         tenants.as_ref().is_none_or(|tenants| tenants.iter().any(|tenant| tenant.as_str() == view.tenant))
     };
     let (enabled, nodes) = match &state.ha {
-        Some(peers) => (peers.ha_config(&state.settings.default_tenant).enabled, peers.collect_pairs().await),
+        Some(peers) => (
+            peers.ha_config(&state.settings.default_tenant).enabled,
+            peers.collect_ha_pairs_from_nodes().await,
+        ),
         None => (false, Vec::new()),
     };
 

@@ -20,7 +20,7 @@ use crate::endpoints::{GET, POST, ResponseMedia, RouteTable};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::access::AccessScope;
 use crate::http::body::{read_write_request, success_response};
-use crate::params::{Params, request_tenant};
+use crate::params::{Params, resolve_request_tenant};
 use crate::state::{ApiState, MemoryReservation, SharedState};
 
 /// The approximate number of imported samples per write. They fit into one Raft log entry, so that
@@ -30,7 +30,7 @@ const SLICE_SAMPLES: usize = 100_000;
 pub(crate) fn add_import_routes(table: RouteTable) -> RouteTable {
     let json = ResponseMedia::Json;
     table
-        .with_scope(AccessScope::TenantWrite)
+        .with_access_scope(AccessScope::TenantWrite)
         .add_route(
             "/api/v1/import/samples",
             POST,
@@ -39,7 +39,7 @@ pub(crate) fn add_import_routes(table: RouteTable) -> RouteTable {
             "Stores a batch of `isobar tsdb import`",
             post(import_samples),
         )
-        .with_scope(AccessScope::TenantRead)
+        .with_access_scope(AccessScope::TenantRead)
         .add_route(
             "/api/v1/import/limits",
             GET,
@@ -54,7 +54,7 @@ pub(crate) fn add_import_routes(table: RouteTable) -> RouteTable {
             &[],
             json,
             "Counts and checksums of the stored samples of a batch's series",
-            post(compute_checksums),
+            post(compute_stored_sample_checksums),
         )
         .add_route(
             "/api/v1/import/compare",
@@ -62,7 +62,7 @@ pub(crate) fn add_import_routes(table: RouteTable) -> RouteTable {
             &[],
             json,
             "Compares a batch with the stored samples",
-            post(compare_samples),
+            post(compare_imported_with_stored_samples),
         )
 }
 
@@ -74,7 +74,7 @@ fn json_success_response(data: &Value) -> Response {
 async fn get_import_limits(State(state): SharedState, params: Params) -> Response {
     let info = (state.runtime_info)();
     let tenant = params.tenant();
-    let matcher = |matcher: &Matcher| json!({"name": matcher.name(), "type": matcher.op().as_str(), "value": matcher.value()});
+    let matcher = |matcher: &Matcher| json!({"name": matcher.name(), "type": matcher.match_op().as_str(), "value": matcher.value()});
     let tenant_rules =
         info.series_floors.iter().filter(|(owner, ..)| owner.as_ref().is_none_or(|owner| *owner == tenant));
     let tenant_rules: Vec<_> = tenant_rules.map(|(_, matchers, floor)| (matchers, *floor)).collect();
@@ -86,8 +86,8 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
     let mut retention = info.retention.clone();
     let mut oldest = info.retention_floor;
     if let Some((_, time_ms)) = info.tenant_retentions.iter().find(|(owner, _)| *owner == tenant) {
-        // Rules that precede the tenant's catch-all rule may keep some series longer; those after
-        // it never apply.
+        // Retention rules that precede the tenant's catch-all rule may keep some series longer;
+        // those after it never apply.
         let applicable =
             tenant_rules.split_inclusive(|(matchers, _)| matchers.is_empty()).next().unwrap_or_default();
         retention = model::time::format_duration(*time_ms);
@@ -116,7 +116,7 @@ async fn import_samples(State(state): SharedState, request: Request) -> Result<R
     for slice in split_into_time_slices(&series) {
         let mut batch = WriteBatch { backfill: true, ..WriteBatch::new(tenant.clone()) };
         for imported in &series {
-            import::push_to_batch(&mut batch, &imported.data, slice);
+            import::append_samples_to_write_batch(&mut batch, &imported.data, slice);
         }
         if batch.series.is_empty() {
             continue;
@@ -152,7 +152,10 @@ async fn check_import_space(state: &ApiState, series: &[Series]) -> Result<(), A
 }
 
 /// Returns the count and checksum of the stored samples in the range of each series.
-async fn compute_checksums(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
+async fn compute_stored_sample_checksums(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
     let digest = |series: &mut Series, stored: &SeriesData| Digest::from_samples(stored, series.range);
     let (_, digests) = visit_stored_samples(&state, &tenant, series, 0, digest).await?;
@@ -165,13 +168,17 @@ async fn compute_checksums(State(state): SharedState, request: Request) -> Resul
 }
 
 /// Compares the samples of each series in the batch with the stored ones.
-async fn compare_samples(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
+async fn compare_imported_with_stored_samples(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
-    let compare = |series: &mut Series, stored: &SeriesData| import::compare_with_stored(series, stored);
+    let compare =
+        |series: &mut Series, stored: &SeriesData| import::compare_with_stored_samples(series, stored);
     let (series, results) = visit_stored_samples(&state, &tenant, series, LOOKBACK_MS, compare).await?;
     let results = series.iter().zip(results).map(|(series, result)| {
         let Comparison { identical, conflicting, covered, missing, extra, first_missing, first_other } =
-            result.unwrap_or_else(|| import::compare_with_stored(series, &SeriesData::default()));
+            result.unwrap_or_else(|| import::compare_with_stored_samples(series, &SeriesData::default()));
         json!({
             "identical": identical, "conflicting": conflicting, "covered": covered, "missing": missing, "extra": extra,
             "firstMissing": first_missing, "firstOther": first_other,
@@ -185,10 +192,10 @@ async fn read_import_batch(
     request: Request,
 ) -> Result<(TenantId, Vec<Series>, MemoryReservation<'_>), ApiError> {
     let (parts, body) = request.into_parts();
-    let tenant = request_tenant(&parts, state)?;
+    let tenant = resolve_request_tenant(&parts, state)?;
     let limits = state.settings.write_limits;
     let compressed = read_write_request(body, &state.settings).await?;
-    let mut memory = state.write_permits.reserve_memory(
+    let mut memory = state.write_permits.reserve_write_memory(
         compressed.len() as u64,
         state.settings.max_writes_held_bytes,
         &state.metrics,
@@ -200,7 +207,7 @@ async fn read_import_batch(
             .map_err(|error| ApiError::from_decode_error(&error))
     };
     let series = state.write_permits.decode_on_blocking_thread(decode).await?;
-    memory.reserve_more_bytes(
+    memory.grow_memory_reservation(
         series.iter().map(|imported| import::estimate_memory_bytes(&imported.data) as u64).sum(),
     )?;
     Ok((tenant, series, memory))
@@ -222,7 +229,7 @@ async fn visit_stored_samples<T: Send + 'static>(
     };
 
     let range = TimeRange { after, until: until.saturating_add(extra_ms) };
-    let selections = vec![RawSelection { matchers: covering_matchers(&series)?, range }];
+    let selections = vec![RawSelection { matchers: build_matchers_covering_series(&series)?, range }];
     let mut positions: HashMap<Labels, Vec<usize>> = HashMap::new();
     for (index, imported) in series.iter().enumerate() {
         positions.entry(imported.data.labels.clone()).or_default().push(index);
@@ -235,12 +242,15 @@ async fn visit_stored_samples<T: Send + 'static>(
         Ok(0)
     };
     let options = Options { is_internal: true, ..Options::for_tenant(tenant.clone()) };
-    Ok(state.local_frontend.select_raw("import", selections, &options, (series, results), on_series).await?)
+    Ok(state
+        .local_frontend
+        .select_raw_samples("import", selections, &options, (series, results), on_series)
+        .await?)
 }
 
 /// Returns matchers that select all of `series` and few others, using the labels that they all
 /// have. One selector per series would cost a request to every shard.
-fn covering_matchers(series: &[Series]) -> Result<Vec<Matcher>, ApiError> {
+fn build_matchers_covering_series(series: &[Series]) -> Result<Vec<Matcher>, ApiError> {
     let names = series.first().into_iter().flat_map(|first| &first.data.labels).map(|(name, _)| name);
     // Skip `__region__`, which is reserved in reads and rejected in writes.
     let common = names.filter(|name| *name != "__region__").filter_map(|name| {
@@ -285,7 +295,7 @@ fn split_into_time_slices(series: &[Series]) -> Vec<TimeRange> {
         series.iter().map(|imported| imported.data.timestamps.len()).sum::<usize>().div_ceil(SLICE_SAMPLES)
             as i128;
     // `first - 1` is a valid timestamp, because decoding has checked that every timestamp is
-    // greater than its range's `after`.
+    // greater than the exclusive start of its series' time range.
     let after = i128::from(*first) - 1;
     let length = i128::from(*last) - i128::from(*first) + 1;
     let bound = |slice: i128| (after + length * slice / count) as i64;

@@ -16,7 +16,9 @@ pub(crate) async fn get_tenant_limits(State(state): SharedState, params: Params)
     let tenant = params.tenant();
     // A process that belongs to no cluster enforces no limits.
     let (limits, usage) = match &state.cardinality {
-        Some(source) => (limits_to_json(&source.tenant_limits(&tenant)), source.limit_usage(&tenant).await),
+        Some(source) => {
+            (limits_to_json(&source.tenant_limits(&tenant)), source.tenant_limit_usage(&tenant).await)
+        }
         None => (json!({}), Ok(Vec::new())),
     };
     let warnings =
@@ -40,7 +42,7 @@ fn limits_to_json(limits: &TenantLimits) -> Value {
         "max_series_per_metric": limits.max_series_per_metric,
         "max_new_series_per_day": limits.max_new_series_per_day,
         "limits_per_label_set": label_sets.collect::<Value>(),
-        "reserved_series": limits.reserve_size(),
+        "reserved_series": limits.reserved_series_limit(),
         "max_metadata": limits.metadata_limit(),
         "max_samples_per_second": limits.max_samples_per_second,
         "max_samples_burst": limits.max_samples_burst,

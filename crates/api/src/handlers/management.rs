@@ -17,7 +17,7 @@ pub(crate) async fn health_check() -> &'static str {
 }
 
 pub(crate) async fn readiness_check(State(state): SharedState) -> Response {
-    let ready_state = state.readiness.state();
+    let ready_state = state.readiness.lifecycle_state();
     match (state.not_ready_reason)() {
         None if ready_state == ReadyState::Ready => "Isobar is Ready.\n".into_response(),
         reason => not_ready_response(ready_state, reason),

@@ -16,7 +16,7 @@ use crate::encode::{push_json_array, push_json_string};
 use crate::http::body::{Uncompressed, success_response};
 use crate::state::SharedState;
 
-fn push_notification(out: &mut String, notification: &Notification) {
+fn push_notification_json(out: &mut String, notification: &Notification) {
     out.push_str(r#"{"text":"#);
     push_json_string(out, &notification.text);
     out.push_str(r#","date":"#);
@@ -26,13 +26,15 @@ fn push_notification(out: &mut String, notification: &Notification) {
 
 pub(crate) async fn list_notifications(State(state): SharedState) -> Response {
     success_response(|out| {
-        push_json_array(out, state.notifications.list_active(), |out, n| push_notification(out, &n))
+        push_json_array(out, state.notifications.list_active_banners(), |out, n| {
+            push_notification_json(out, &n)
+        })
     })
 }
 
 fn encode_server_sent_event(notification: &Notification) -> Bytes {
     let mut out = String::from("data: ");
-    push_notification(&mut out, notification);
+    push_notification_json(&mut out, notification);
     out.push_str("\n\n");
     out.into()
 }
@@ -55,7 +57,7 @@ pub(crate) async fn stream_notifications(State(state): SharedState) -> Response 
             let chunk = match receiver.recv().await {
                 Ok(notification) => encode_server_sent_event(&notification),
                 Err(RecvError::Lagged(_)) => notifications
-                    .list_active()
+                    .list_active_banners()
                     .iter()
                     .map(encode_server_sent_event)
                     .fold(Vec::new(), |mut out, e| {

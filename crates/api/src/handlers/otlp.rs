@@ -22,7 +22,7 @@ use model::text::truncate_for_message;
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::read_write_request;
 use crate::metrics::ReasonLabel;
-use crate::params::request_tenant;
+use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
 use crate::state::SharedState;
 use crate::write_protocol::Protocol;
@@ -46,7 +46,7 @@ pub(crate) async fn receive_otlp_metrics(State(state): SharedState, request: Req
 
     let export = async {
         let is_gzip = is_gzip_encoded(&parts.headers, &header::CONTENT_ENCODING)?;
-        let tenant = request_tenant(&parts, &state)?;
+        let tenant = resolve_request_tenant(&parts, &state)?;
         let body = read_write_request(body, &state.settings).await?;
         store_otlp_message(&sender, tenant, OtlpMessage { body, is_gzip, encoding }).await
     };
@@ -78,7 +78,7 @@ fn grpc_code_for_error(error: &ApiError) -> RpcCode {
 
 fn record_otlp_failure(sender: &Sender<'_>, error: &ApiError) {
     sender.state.metrics.otlp.failures.get_or_create(&ReasonLabel { reason: error.reason_label() }).inc();
-    sender.record_failure(error);
+    sender.record_failed_write_request(error);
 }
 
 /// An `ExportMetricsServiceRequest` as it was received.
@@ -136,7 +136,7 @@ async fn store_otlp_message(
     let largest = received.saturating_mul(gzip::MAX_RATIO).min(limits.max_bytes);
     let declared = gzip::declared_uncompressed_length(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
     let expected = (declared as usize).max(received).min(largest);
-    let mut reservation = state.write_permits.reserve_memory(
+    let mut reservation = state.write_permits.reserve_write_memory(
         expected as u64,
         state.settings.max_writes_held_bytes,
         &state.metrics,
@@ -144,12 +144,12 @@ async fn store_otlp_message(
 
     let mut translated = decode(expected).await?;
     if translated.is_none() && expected < largest {
-        reservation.reserve_more_bytes((largest - expected) as u64)?;
+        reservation.grow_memory_reservation((largest - expected) as u64)?;
         translated = decode(largest).await?;
     }
     let TranslatedRequest { batch, deltas, points, rejected, reasons, skipped, bytes } =
         translated.ok_or_else(|| ApiError::write_too_large(limits))?;
-    reservation.reserve_more_bytes(bytes as u64)?;
+    reservation.grow_memory_reservation(bytes as u64)?;
 
     let write = async |batch: WriteBatch| match batch.series.is_empty() && batch.metadata.is_empty() {
         true => Ok(WriteReport::default()),
@@ -159,7 +159,7 @@ async fn store_otlp_message(
     // stored sample is also forwarded.
     let (report, deltas_report) = futures::join!(write(batch), write(deltas));
     let report = merge_write_reports(report?, deltas_report?);
-    sender.record_partial_rejection(
+    sender.record_partially_rejected_write(
         &report,
         skipped.iter().map(|(reason, (count, text))| (*reason, *count, &**text)),
     );

@@ -11,7 +11,9 @@ use model::text::truncate_for_message;
 use model::{MetricMetadata, TimeRange, time};
 use query::{Annotation, AnnotationKind, MissingRegions, Options, QueryOutcome, Value};
 
-use super::region::{frontend_for_region_request, partial_success_response, with_missing_regions_header};
+use super::region::{
+    partial_success_response, select_frontend_for_region_request, with_missing_regions_header,
+};
 use super::top_queries::QueryTimer;
 use crate::encode::chunked::{ListEncoder, ResultEncoder};
 use crate::encode::{
@@ -34,12 +36,12 @@ const MAX_ANNOTATIONS: usize = 10;
 
 pub(crate) async fn instant_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = params.parse_limit("limit")?;
-    let time_ms = params.parse_time_or("time", state.clock.now_ms())?;
+    let time_ms = params.parse_time_or_default("time", state.clock.now_ms())?;
     let options = parse_query_options(&params)?;
     let text = params.get("query");
-    let timer = QueryTimer::start_timing(&state, &params, 0);
+    let timer = QueryTimer::start_timing_query(&state, &params, 0);
     let outcome = state.frontend.instant_query(text, time_ms, &options).await?;
-    timer.record_success(outcome.stats.samples);
+    timer.record_query_success(outcome.stats.samples);
     hold_query_memory(
         build_query_response(
             &state,
@@ -77,10 +79,10 @@ pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Re
 
     let options = parse_query_options(&params)?;
     let text = params.get("query");
-    let timer = QueryTimer::start_timing(&state, &params, end.saturating_sub(start));
+    let timer = QueryTimer::start_timing_query(&state, &params, end.saturating_sub(start));
     let outcome =
         state.frontend.range_query(text, start, end, (step_ns / 1_000_000).max(1), &options).await?;
-    timer.record_success(outcome.stats.samples);
+    timer.record_query_success(outcome.stats.samples);
     hold_query_memory(
         build_query_response(
             &state,
@@ -123,7 +125,7 @@ fn build_query_response(
     with_missing_regions_header(
         stream_json_response(
             ResultEncoder::new(value, query_stats, &warnings, &infos)
-                .with_missing_regions(&missing_regions.region_names()),
+                .with_missing_regions(&missing_regions.missing_region_names()),
         ),
         missing_regions,
     )
@@ -183,7 +185,7 @@ fn build_list_response<T>(
         items.take(kept),
         push_item,
         &warnings,
-        &missing.region_names(),
+        &missing.missing_region_names(),
     ));
     hold_query_memory(with_missing_regions_header(response, &missing), &options.memory)
 }
@@ -339,7 +341,7 @@ pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -
     let exemplars = if selectors.is_empty() {
         Vec::new()
     } else {
-        let region_frontend = frontend_for_region_request(&state, &params)?;
+        let region_frontend = select_frontend_for_region_request(&state, &params)?;
         let frontend = region_frontend.unwrap_or(&state.frontend);
         let options = Options {
             for_frontend: region_frontend.is_some(),

@@ -16,12 +16,12 @@ use model::percent::query_escape;
 use query::{Frontend, LinkStatus, MissingRegions, Region, Warnings, headers};
 use serde_json::{Value, json};
 
-pub(crate) use self::handshake::frontend_handshake;
+pub(crate) use self::handshake::validate_frontend_and_identify_cluster;
 use crate::encode::push_missing_regions;
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{json_response, read_body_limited, success_response, success_with_warnings};
 use crate::http::response_memory::hold_query_memory;
-use crate::params::{Params, request_tenant};
+use crate::params::{Params, resolve_request_tenant};
 use crate::state::{ApiState, SharedState};
 
 /// The maximum size in bytes of a request from a multi-region frontend, which may contain the small
@@ -33,7 +33,7 @@ const MISSING_REGIONS_HEADER: &str = "x-isobar-missing-regions";
 /// Returns the query frontend that serves a request from a multi-region frontend. The parameter
 /// `own` selects this cluster only, and `nested` the regions of this node. Returns `None` if the
 /// request has neither.
-pub(crate) fn frontend_for_region_request<'s>(
+pub(crate) fn select_frontend_for_region_request<'s>(
     state: &'s ApiState,
     params: &Params,
 ) -> Result<Option<&'s Frontend>, ApiError> {
@@ -76,16 +76,18 @@ pub(crate) async fn serve_region_query(State(state): SharedState, request: Reque
     let memory = query::ResultMemory::default();
     let result = async {
         let (parts, body) = request.into_parts();
-        let tenant = request_tenant(&parts, &state)?;
-        let frontend = frontend_for_region_request(&state, &Params::from_url(&parts.uri)?)?
+        let tenant = resolve_request_tenant(&parts, &state)?;
+        let frontend = select_frontend_for_region_request(&state, &Params::from_url(&parts.uri)?)?
             .unwrap_or(&state.local_frontend);
         let body = read_body_limited(body, MAX_REQUEST_BYTES, state.settings.body_timeout).await?;
-        Ok::<_, ApiError>(frontend.serve_region_request(tenant, &body, &warnings, memory.clone()).await?)
+        Ok::<_, ApiError>(
+            frontend.serve_federated_query_request(tenant, &body, &warnings, memory.clone()).await?,
+        )
     };
     match result.await {
         Ok(bytes) => {
             let warnings =
-                AppendHeaders(warnings.sorted_texts().into_iter().map(|text| (headers::WARNING, text)));
+                AppendHeaders(warnings.sorted_warnings().into_iter().map(|text| (headers::WARNING, text)));
             let response =
                 ([(header::CONTENT_TYPE, "application/octet-stream")], warnings, bytes).into_response();
             hold_query_memory(response, &memory).unwrap_or_else(ApiError::into_text_response)
@@ -96,7 +98,7 @@ pub(crate) async fn serve_region_query(State(state): SharedState, request: Reque
 
 /// Succeeds if [`serve_region_query`] would accept a request with these parameters.
 pub(crate) async fn probe_region(State(state): SharedState, params: Params) -> Response {
-    match frontend_for_region_request(&state, &params) {
+    match select_frontend_for_region_request(&state, &params) {
         Ok(_) => ([(header::CONTENT_TYPE, "application/octet-stream")], "").into_response(),
         Err(error) => error.into_text_response(),
     }
@@ -118,8 +120,8 @@ pub(crate) async fn get_alerting_state(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    frontend_for_region_request(&state, &params)?;
-    let response = match super::alertmanager::tenant_alerting(&state, &params) {
+    select_frontend_for_region_request(&state, &params)?;
+    let response = match super::alertmanager::alerting_handle_for_tenant(&state, &params) {
         Some(alerting) => {
             alerting
                 .respond_to_region_poll(
@@ -141,8 +143,8 @@ pub(crate) async fn get_region_status(State(state): SharedState, params: Params)
     let inspections = regions.iter().map(|region| async {
         // Inspect the store's configuration before probing its status, because the inspection can
         // reveal that its endpoints are not replicas of each other.
-        let warnings = region.inspect_store_config(&tenant, lookback_ms).await;
-        (region.link.probe_status(&tenant).await, warnings)
+        let warnings = region.find_third_party_config_differences(&tenant, lookback_ms).await;
+        (region.link.probe_region_endpoints(&tenant).await, warnings)
     });
     let links = futures::future::join_all(inspections.collect::<Vec<_>>()).await;
 
@@ -173,7 +175,7 @@ pub(crate) async fn get_region_status(State(state): SharedState, params: Params)
 
 /// If regions are missing, adds the header that lists them and forbids caching the response.
 pub(crate) fn with_missing_regions_header(mut response: Response, missing: &MissingRegions) -> Response {
-    let names: Vec<String> = missing.region_names().iter().map(|name| query_escape(name)).collect();
+    let names: Vec<String> = missing.missing_region_names().iter().map(|name| query_escape(name)).collect();
     if let (false, Ok(value)) = (names.is_empty(), HeaderValue::from_str(&names.join(","))) {
         response.headers_mut().insert(MISSING_REGIONS_HEADER, value);
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -191,7 +193,7 @@ pub(crate) fn partial_success_response(
     warnings.extend(missing.warning_messages());
     let response = success_with_warnings(&warnings, |out| {
         data(out);
-        push_missing_regions(out, &missing.region_names());
+        push_missing_regions(out, &missing.missing_region_names());
     });
     with_missing_regions_header(response, missing)
 }

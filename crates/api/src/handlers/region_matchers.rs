@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use alert::{matcher_for_values, matches_value};
+use alert::{matcher_for_values, matches_label_value};
 use model::scope::{GLOBAL, SCOPE_LABEL};
 use model::{MatchOp, Matcher};
 use query::REGION_LABEL;
@@ -21,7 +21,10 @@ pub(crate) fn is_region_matcher(matcher: &Matcher) -> bool {
 
 /// Whether the region matchers among `matchers` select the local alerts of `region`.
 pub(super) fn selects_local_alerts(matchers: &[Matcher], region: &str) -> bool {
-    matchers.iter().filter(|matcher| is_region_matcher(matcher)).all(|matcher| matches_value(matcher, region))
+    matchers
+        .iter()
+        .filter(|matcher| is_region_matcher(matcher))
+        .all(|matcher| matches_label_value(matcher, region))
 }
 
 /// Whether the region matchers among `matchers` select the global alerts whose source region is
@@ -30,9 +33,9 @@ pub(super) fn selects_global_alerts(matchers: &[Matcher], region: &str) -> bool 
     let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
     // A negative matcher never selects an alert without a source region, because that alert may be
     // caused by the region that the matcher excludes.
-    let is_positive = |matcher: &Matcher| matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex);
+    let is_positive = |matcher: &Matcher| matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex);
     region_matchers
-        .all(|matcher| matches_value(matcher, region) && (!region.is_empty() || is_positive(matcher)))
+        .all(|matcher| matches_label_value(matcher, region) && (!region.is_empty() || is_positive(matcher)))
 }
 
 /// The subset of matching global alerts that a silence mutes.

@@ -23,8 +23,8 @@ pub(crate) async fn list_rejections(
 ) -> Result<Response, ApiError> {
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
     let nodes = match &state.rejections.peers {
-        Some(peers) => peers.collect_from_all_nodes().await,
-        None => vec![(String::new(), state.rejections.export_rejections(&*state.storage))],
+        Some(peers) => peers.collect_status_lists_from_nodes().await,
+        None => vec![(String::new(), state.rejections.encode_rejected_writes_for_peer(&*state.storage))],
     };
 
     let (lists, mut warnings) = decode_node_responses::<Vec<Entry>>(nodes, "rejections");

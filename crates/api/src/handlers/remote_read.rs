@@ -21,14 +21,14 @@ use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{Uncompressed, read_body_limited};
 use crate::http::offload::{ComputedBody, run_on_query_thread};
 use crate::http::response_memory::hold_query_memory;
-use crate::params::{Params, request_tenant};
+use crate::params::{Params, resolve_request_tenant};
 use crate::state::{ApiState, SharedState};
 
 /// The target size in bytes of one chunk of a streamed remote read response. The frames of several
 /// small series share a chunk.
 const BODY_CHUNK_BYTES: usize = 64 << 10;
 
-pub(crate) async fn remote_read(State(state): SharedState, request: Request) -> Response {
+pub(crate) async fn serve_remote_read(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     match build_remote_read_response(&state, &parts, body).await {
         Ok(response) => response,
@@ -42,8 +42,9 @@ async fn build_remote_read_response(
     body: Body,
 ) -> Result<Response, ApiError> {
     let settings = &state.settings;
-    let tenant = request_tenant(parts, state)?;
-    let region_frontend = super::region::frontend_for_region_request(state, &Params::from_url(&parts.uri)?)?;
+    let tenant = resolve_request_tenant(parts, state)?;
+    let region_frontend =
+        super::region::select_frontend_for_region_request(state, &Params::from_url(&parts.uri)?)?;
     let is_from_frontend = region_frontend.is_some();
 
     let limit = settings.max_form_bytes;
@@ -101,7 +102,7 @@ fn external_labels_for_read(state: &ApiState, tenant: &model::TenantId, queries:
         return external;
     };
     let selects_replica = |matcher: &&Matcher| {
-        matcher.op() == MatchOp::Equal && ha.replica_labels().any(|name| name == matcher.name())
+        matcher.match_op() == MatchOp::Equal && ha.replica_labels().any(|name| name == matcher.name())
     };
     let replicas = queries.iter().flat_map(|query| &query.matchers).filter(selects_replica);
     replicas.fold(external, |labels, matcher| labels.with_label(matcher.name(), matcher.value()))
@@ -209,7 +210,7 @@ async fn build_samples_response(
         Ok(retained_bytes as u64)
     };
 
-    let encoded = frontend.select_raw("remote_read", selections, options, initial, visit).await?;
+    let encoded = frontend.select_raw_samples("remote_read", selections, options, initial, visit).await?;
     let compressed = run_on_query_thread(move || {
         let strip = |series: Vec<(Labels, Vec<u8>)>| series.into_iter().map(|(_, bytes)| bytes).collect();
         let results: Vec<Vec<Vec<u8>>> = sort_by_labels(encoded).into_iter().map(strip).collect();
@@ -245,7 +246,7 @@ async fn build_chunks_response(
             results[index].push((labels, chunks));
             Ok(retained_bytes as u64)
         };
-    let encoded = frontend.select_raw("remote_read", selections, options, initial, visit).await?;
+    let encoded = frontend.select_raw_samples("remote_read", selections, options, initial, visit).await?;
 
     let frame_bytes = state.settings.max_read_frame_bytes;
     let mut series =

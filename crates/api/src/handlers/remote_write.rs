@@ -20,7 +20,7 @@ use model::{LabelsBuilder, TenantId};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::read_write_request;
 use crate::metrics::{ApiMetrics, ReasonLabel};
-use crate::params::request_tenant;
+use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
 use crate::state::{ApiState, SharedState};
 use crate::write_protocol::Protocol;
@@ -43,24 +43,28 @@ pub(crate) async fn receive_remote_write(State(state): SharedState, request: Req
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::RemoteWrite };
     let protocol = match validate_remote_write_headers(&parts.headers) {
         Ok(protocol) => protocol,
-        Err(error) => return reject_write(&sender, None, error),
+        Err(error) => return reject_remote_write_request(&sender, None, error),
     };
     match decode_and_store_write(&state, protocol, &parts, body).await {
         Ok(report) => {
-            sender.record_partial_rejection(&report, std::iter::empty());
+            sender.record_partially_rejected_write(&report, std::iter::empty());
             build_write_response(&state.metrics, protocol, &report)
         }
-        Err(error) => reject_write(&sender, Some(protocol), error),
+        Err(error) => reject_remote_write_request(&sender, Some(protocol), error),
     }
 }
 
 /// Records a failed remote write request and builds its response. With a 4xx status nothing was
 /// stored; with a 5xx status the outcome is unknown.
-fn reject_write(sender: &Sender<'_>, protocol: Option<WriteProtocol>, error: ApiError) -> Response {
+fn reject_remote_write_request(
+    sender: &Sender<'_>,
+    protocol: Option<WriteProtocol>,
+    error: ApiError,
+) -> Response {
     let status = error.http_status();
     let reason = error.reason_label();
     sender.state.metrics.write_failures.get_or_create(&ReasonLabel { reason }).inc();
-    sender.record_failure(&error);
+    sender.record_failed_write_request(&error);
     let mut response = error.into_text_response();
     if protocol == Some(WriteProtocol::V2) && status.is_client_error() {
         set_written_headers(&mut response, Counts::default());
@@ -82,7 +86,7 @@ async fn decode_and_store_write(
     body: Body,
 ) -> Result<WriteReport, ApiError> {
     let settings = &state.settings;
-    let tenant = request_tenant(parts, state)?;
+    let tenant = resolve_request_tenant(parts, state)?;
     let compressed = read_write_request(body, settings).await?;
 
     let limits = settings.write_limits;
@@ -93,14 +97,14 @@ async fn decode_and_store_write(
     }
 
     let mut reservation =
-        state.write_permits.reserve_memory(declared, settings.max_writes_held_bytes, &state.metrics)?;
+        state.write_permits.reserve_write_memory(declared, settings.max_writes_held_bytes, &state.metrics)?;
     let decode = move || decode_write_request(protocol, &compressed, tenant, &limits, type_and_unit_labels);
     let (DecodedRequest { mut batch, skipped, bytes }, empty) = if declared as usize > OFFLOAD_DECODE_BYTES {
         state.write_permits.decode_on_blocking_thread(decode).await?
     } else {
         decode()?
     };
-    reservation.reserve_more_bytes(bytes as u64)?;
+    reservation.grow_memory_reservation(bytes as u64)?;
 
     batch.is_remote_write = true;
     let is_empty = batch.series.is_empty() && batch.metadata.is_empty();
@@ -211,7 +215,7 @@ fn unsupported_media_error(message: String) -> ApiError {
 /// Returns whether a rejection for `reason` causes a 400 response. As in Prometheus, rejected
 /// exemplars do not in remote write 1.0: well-behaved senders repeat and reorder them, and would
 /// consider the whole request lost.
-fn is_reported_to_sender(protocol: WriteProtocol, reason: RejectReason) -> bool {
+fn is_rejection_reported_to_sender(protocol: WriteProtocol, reason: RejectReason) -> bool {
     protocol == WriteProtocol::V2 || !reason.is_exemplar_reason()
 }
 
@@ -221,7 +225,8 @@ fn build_write_response(metrics: &ApiMetrics, protocol: WriteProtocol, report: &
         metrics.write_rejected.get_or_create(&ReasonLabel { reason: reason.as_str() }).inc_by(*count);
     }
 
-    let reported = report.rejected.iter().filter(|(reason, _)| is_reported_to_sender(protocol, **reason));
+    let reported =
+        report.rejected.iter().filter(|(reason, _)| is_rejection_reported_to_sender(protocol, **reason));
     let mut response = if reported.clone().next().is_none() {
         StatusCode::NO_CONTENT.into_response()
     } else {

@@ -11,7 +11,7 @@ use model::TenantId;
 use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, path_param};
 use crate::error::ApiError;
 use crate::http::body::read_body_limited;
-use crate::params::request_tenant;
+use crate::params::resolve_request_tenant;
 use crate::state::{ApiState, Namespaces, RuleStore, SharedState};
 
 /// The maximum length in bytes of the name of a rule namespace or rule group, which becomes part of
@@ -86,7 +86,7 @@ fn rule_store_and_tenant<'s>(
 ) -> Result<(&'s dyn RuleStore, TenantId), ApiError> {
     let rules =
         state.rules.as_ref().ok_or_else(|| ApiError::not_implemented("rule evaluation on this node"))?;
-    Ok((&*rules.store, request_tenant(request, state)?))
+    Ok((&*rules.store, resolve_request_tenant(request, state)?))
 }
 
 /// Returns the rule groups of the request's tenant, or `None` if this node evaluates no rules.
@@ -95,7 +95,7 @@ fn tenant_rule_groups(state: &ApiState, request: Request) -> Result<Option<Names
         return Ok(None);
     }
     let (store, tenant) = rule_store_and_tenant(state, &request.into_parts().0)?;
-    Ok(Some(store.list_groups(&tenant)?))
+    Ok(Some(store.list_rule_groups(&tenant)?))
 }
 
 fn rule_namespaces_response(namespaces: &Namespaces) -> Response {
@@ -160,7 +160,7 @@ pub(crate) async fn set_rule_group(
     };
 
     validate_namespace_or_group_name("groupname", &group.name)?;
-    store.set_group(&tenant, &namespace, group).await?;
+    store.store_rule_group(&tenant, &namespace, group).await?;
     Ok(accepted_response())
 }
 
@@ -171,7 +171,7 @@ async fn remove_rule_groups(
     group: Option<&str>,
 ) -> Result<Response, ApiError> {
     let (store, tenant) = rule_store_and_tenant(state, &request.into_parts().0)?;
-    if store.remove_groups(&tenant, namespace, group).await? {
+    if store.remove_rule_groups(&tenant, namespace, group).await? {
         return Ok(accepted_response());
     }
     let message = if group.is_some() { "group does not exist" } else { "group namespace does not exist" };

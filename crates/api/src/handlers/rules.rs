@@ -38,14 +38,14 @@ async fn collect_rule_groups(state: &ApiState, params: &Params) -> (Vec<GroupVie
     (groups, missing)
 }
 
-fn push_string_field(out: &mut String, name: &str, value: &str) {
+fn push_json_string_field(out: &mut String, name: &str, value: &str) {
     out.push(',');
     push_json_string(out, name);
     out.push(':');
     push_json_string(out, value);
 }
 
-fn push_seconds_field(out: &mut String, name: &str, seconds: f64) {
+fn push_json_seconds_field(out: &mut String, name: &str, seconds: f64) {
     out.push(',');
     push_json_string(out, name);
     out.push(':');
@@ -67,21 +67,21 @@ fn format_scientific(value: f64) -> String {
     format!("{digits}e{sign}{power:0>2}")
 }
 
-fn push_alert(out: &mut String, alert: &AlertView) {
+fn push_alert_json(out: &mut String, alert: &AlertView) {
     out.push_str(r#"{"labels":"#);
     push_labels(out, &alert.labels);
     out.push_str(r#","annotations":"#);
     push_labels(out, &alert.annotations);
-    push_string_field(out, "state", alert.state.as_str());
-    push_string_field(out, "activeAt", &time::format_rfc3339(alert.active_at));
+    push_json_string_field(out, "state", alert.state.as_str());
+    push_json_string_field(out, "activeAt", &time::format_rfc3339(alert.active_at));
     if let Some(since) = alert.keep_firing_since {
-        push_string_field(out, "keepFiringSince", &time::format_rfc3339(since));
+        push_json_string_field(out, "keepFiringSince", &time::format_rfc3339(since));
     }
-    push_string_field(out, "value", &format_scientific(alert.value));
+    push_json_string_field(out, "value", &format_scientific(alert.value));
     out.push('}');
 }
 
-fn push_rule(out: &mut String, rule: &RuleView, with_alerts: bool) {
+fn push_rule_json(out: &mut String, rule: &RuleView, with_alerts: bool) {
     out.push('{');
     if let Some(alerting) = &rule.alerting {
         out.push_str(r#""state":"#);
@@ -91,10 +91,10 @@ fn push_rule(out: &mut String, rule: &RuleView, with_alerts: bool) {
 
     out.push_str(r#""name":"#);
     push_json_string(out, &rule.name);
-    push_string_field(out, "query", &rule.query);
+    push_json_string_field(out, "query", &rule.query);
     if let Some(alerting) = &rule.alerting {
-        push_seconds_field(out, "duration", alerting.duration);
-        push_seconds_field(out, "keepFiringFor", alerting.keep_firing_for);
+        push_json_seconds_field(out, "duration", alerting.duration);
+        push_json_seconds_field(out, "keepFiringFor", alerting.keep_firing_for);
     }
 
     out.push_str(r#","labels":"#);
@@ -104,33 +104,33 @@ fn push_rule(out: &mut String, rule: &RuleView, with_alerts: bool) {
         push_labels(out, &alerting.annotations);
         out.push_str(r#","alerts":"#);
         if with_alerts {
-            push_json_array(out, &alerting.alerts, push_alert);
+            push_json_array(out, &alerting.alerts, push_alert_json);
         } else {
             out.push_str("null");
         }
     }
 
-    push_string_field(out, "health", rule.health.as_str());
+    push_json_string_field(out, "health", rule.health.as_str());
     if !rule.last_error.is_empty() {
-        push_string_field(out, "lastError", &rule.last_error);
+        push_json_string_field(out, "lastError", &rule.last_error);
     }
-    push_seconds_field(out, "evaluationTime", rule.evaluation_time);
-    push_string_field(out, "lastEvaluation", &format_evaluation_time(rule.last_evaluation));
-    push_string_field(out, "type", if rule.alerting.is_some() { "alerting" } else { "recording" });
+    push_json_seconds_field(out, "evaluationTime", rule.evaluation_time);
+    push_json_string_field(out, "lastEvaluation", &format_evaluation_time(rule.last_evaluation));
+    push_json_string_field(out, "type", if rule.alerting.is_some() { "alerting" } else { "recording" });
     out.push('}');
 }
 
-fn push_rule_group(out: &mut String, (group, rules): &(&GroupView, Vec<&RuleView>), with_alerts: bool) {
+fn push_rule_group_json(out: &mut String, (group, rules): &(&GroupView, Vec<&RuleView>), with_alerts: bool) {
     out.push_str(r#"{"name":"#);
     push_json_string(out, &group.name);
-    push_string_field(out, "file", &group.file);
+    push_json_string_field(out, "file", &group.file);
     out.push_str(r#","rules":"#);
-    push_json_array(out, rules, |out, rule| push_rule(out, rule, with_alerts));
-    push_seconds_field(out, "interval", group.interval);
+    push_json_array(out, rules, |out, rule| push_rule_json(out, rule, with_alerts));
+    push_json_seconds_field(out, "interval", group.interval);
     out.push_str(r#","limit":"#);
     push_unsigned(out, group.limit as u64);
-    push_seconds_field(out, "evaluationTime", group.evaluation_time);
-    push_string_field(out, "lastEvaluation", &format_evaluation_time(group.last_evaluation));
+    push_json_seconds_field(out, "evaluationTime", group.evaluation_time);
+    push_json_string_field(out, "lastEvaluation", &format_evaluation_time(group.last_evaluation));
     out.push('}');
 }
 
@@ -260,9 +260,9 @@ pub(crate) async fn list_local_rules(
 
     Ok(success_with_warnings(&missing, |out| {
         out.push_str(r#"{"groups":"#);
-        push_json_array(out, &page, |out, group| push_rule_group(out, group, filter.with_alerts));
+        push_json_array(out, &page, |out, group| push_rule_group_json(out, group, filter.with_alerts));
         if let Some((group, _)) = next_group {
-            push_string_field(out, "groupNextToken", &group.token);
+            push_json_string_field(out, "groupNextToken", &group.token);
         }
         out.push('}');
     }))
@@ -274,7 +274,7 @@ pub(crate) async fn list_local_alerts(State(state): SharedState, params: Params)
     let alerts = rules.filter_map(|rule| rule.alerting.as_ref()).flat_map(|alerting| &alerting.alerts);
     success_with_warnings(&missing, |out| {
         out.push_str(r#"{"alerts":"#);
-        push_json_array(out, alerts, push_alert);
+        push_json_array(out, alerts, push_alert_json);
         out.push('}');
     })
 }
@@ -313,7 +313,7 @@ pub(crate) async fn get_notification_log(
     let search = params.get("search").to_lowercase();
     let words: Vec<&str> = search.split_whitespace().collect();
 
-    let deliveries = match super::alertmanager::tenant_alerting(&state, &params) {
+    let deliveries = match super::alertmanager::alerting_handle_for_tenant(&state, &params) {
         Some(alerting) => alerting.recent_deliveries().await,
         None => Vec::new(),
     };
@@ -327,19 +327,19 @@ pub(crate) async fn get_notification_log(
     };
     let matching = deliveries.iter().filter(is_match).take(if limit == 0 { usize::MAX } else { limit });
     Ok(success_response(|out| {
-        push_json_array(out, matching, |out, delivery| push_notification_attempt(out, delivery))
+        push_json_array(out, matching, |out, delivery| push_notification_attempt_json(out, delivery))
     }))
 }
 
-fn push_notification_attempt(out: &mut String, delivery: &Delivery) {
+fn push_notification_attempt_json(out: &mut String, delivery: &Delivery) {
     out.push_str(r#"{"time":"#);
     push_json_string(out, &time::format_rfc3339(delivery.at));
-    push_string_field(out, "receiver", &delivery.key.receiver);
-    push_string_field(out, "integration", &delivery.key.integration);
-    push_string_field(out, "groupKey", &delivery.key.group);
+    push_json_string_field(out, "receiver", &delivery.key.receiver);
+    push_json_string_field(out, "integration", &delivery.key.integration);
+    push_json_string_field(out, "groupKey", &delivery.key.group);
     out.push_str(r#","labels":"#);
     push_labels(out, &delivery.labels);
-    push_string_field(out, "reason", delivery.reason.as_str());
+    push_json_string_field(out, "reason", delivery.reason.as_str());
 
     for (name, count) in [
         ("firing", delivery.firing as u64),
@@ -352,7 +352,7 @@ fn push_notification_attempt(out: &mut String, delivery: &Delivery) {
         push_unsigned(out, count);
     }
 
-    push_string_field(out, "error", &delivery.error);
-    push_string_field(out, "insteadOf", &delivery.instead_of);
+    push_json_string_field(out, "error", &delivery.error);
+    push_json_string_field(out, "insteadOf", &delivery.instead_of);
     out.push('}');
 }

@@ -70,8 +70,8 @@ fn parse_search_request(
     endpoint: &str,
 ) -> Result<SearchRequest, ApiError> {
     let now = state.clock.now_ms();
-    let start = params.parse_time_or("start", now.saturating_sub(3_600_000))?;
-    let end = params.parse_time_or("end", now)?;
+    let start = params.parse_time_or_default("start", now.saturating_sub(3_600_000))?;
+    let end = params.parse_time_or_default("end", now)?;
     if end < start {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
     }
@@ -136,7 +136,7 @@ fn parse_search_request(
         by_score: sort_by == "score",
         descending: direction == "dsc",
         include_score,
-        range: TimeRange::closed(start, end),
+        range: TimeRange::from_inclusive_bounds(start, end),
         limit,
         batch_size: parse_positive_param(params, "batch_size")?.min(MAX_BATCH),
     })
@@ -144,9 +144,12 @@ fn parse_search_request(
 
 /// Scores and sorts the `candidates` that match the search. Returns them up to the limit, and
 /// whether there are more.
-fn rank_matches(request: &SearchRequest, candidates: &model::StringList) -> (Vec<(String, f64)>, bool) {
+fn rank_search_results(
+    request: &SearchRequest,
+    candidates: &model::StringList,
+) -> (Vec<(String, f64)>, bool) {
     let scored = |text: &str| {
-        query::yield_if_slice_expired();
+        query::yield_if_time_slice_expired();
         request.search.best_match_score(text).map(|score| (text.to_owned(), score))
     };
     let mut matches: Vec<(String, f64)> = candidates.iter().filter_map(scored).collect();
@@ -175,7 +178,7 @@ async fn stream_search_results(
 ) -> Result<Response, ApiError> {
     let batch_size = request.batch_size;
     let include_score = request.include_score;
-    let (matches, has_more) = run_on_query_thread(move || rank_matches(&request, &candidates)).await?;
+    let (matches, has_more) = run_on_query_thread(move || rank_search_results(&request, &candidates)).await?;
 
     let encode_batch = move |results: &[(String, f64)]| {
         let mut out = String::from(r#"{"results":"#);

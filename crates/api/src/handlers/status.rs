@@ -20,7 +20,7 @@ use crate::state::SharedState;
 /// The maximum `limit` of `status/tsdb`.
 const MAX_TSDB_LIMIT: i64 = 10_000;
 
-fn push_string_object(out: &mut String, fields: &[(&str, &str)]) {
+fn push_json_string_object(out: &mut String, fields: &[(&str, &str)]) {
     out.push('{');
     for (index, (name, value)) in fields.iter().enumerate() {
         if index > 0 {
@@ -36,7 +36,7 @@ fn push_string_object(out: &mut String, fields: &[(&str, &str)]) {
 pub(crate) async fn get_build_info(State(state): SharedState) -> Response {
     let build = &state.build;
     success_response(|out| {
-        push_string_object(
+        push_json_string_object(
             out,
             &[
                 ("version", &build.prometheus_version),
@@ -66,7 +66,7 @@ pub(crate) async fn get_runtime_info(State(state): SharedState) -> Response {
             ("storageRetention", info.retention),
         ];
         let texts: Vec<(&str, &str)> = texts.iter().map(|(n, v)| (*n, v.as_str())).collect();
-        push_string_object(out, &texts);
+        push_json_string_object(out, &texts);
         out.pop();
         out.push_str(&format!(
             r#","reloadConfigSuccess":{},"corruptionCount":{},"goroutineCount":0,"GOMAXPROCS":{},"GOMEMLIMIT":0}}"#,
@@ -77,14 +77,14 @@ pub(crate) async fn get_runtime_info(State(state): SharedState) -> Response {
 
 pub(crate) async fn get_config(State(state): SharedState) -> Response {
     let text = (state.config_text)();
-    success_response(|out| push_string_object(out, &[("yaml", &text)]))
+    success_response(|out| push_json_string_object(out, &[("yaml", &text)]))
 }
 
 pub(crate) async fn get_flags(State(state): SharedState) -> Response {
     let flags: Vec<(&str, Cow<'_, str>)> =
         state.flags.iter().map(|(n, v)| (n.as_str(), mask_url_passwords(v))).collect();
     let flags: Vec<(&str, &str)> = flags.iter().map(|(name, value)| (*name, &**value)).collect();
-    success_response(|out| push_string_object(out, &flags))
+    success_response(|out| push_json_string_object(out, &flags))
 }
 
 /// Lists the configured settings that have no effect in this version.
@@ -98,7 +98,7 @@ pub(crate) async fn get_wal_replay_status() -> Response {
     success_response(|out| out.push_str(r#"{"min":0,"max":0,"current":0}"#))
 }
 
-fn push_named_counts(out: &mut String, name: &str, counts: &[NamedCount]) {
+fn push_name_count_json_array(out: &mut String, name: &str, counts: &[NamedCount]) {
     out.push(',');
     push_json_string(out, name);
     out.push(':');
@@ -130,10 +130,10 @@ pub(crate) async fn get_tsdb_status(State(state): SharedState, params: Params) -
             r#"{{"headStats":{{"numSeries":{},"numLabelPairs":{},"chunkCount":{},"minTime":{},"maxTime":{}}}"#,
             status.series, status.label_pairs, status.chunks, status.min_time, status.max_time
         ));
-        push_named_counts(out, "seriesCountByMetricName", &status.series_by_metric);
-        push_named_counts(out, "labelValueCountByLabelName", &status.values_by_label);
-        push_named_counts(out, "memoryInBytesByLabelName", &status.memory_by_label);
-        push_named_counts(out, "seriesCountByLabelValuePair", &status.series_by_pair);
+        push_name_count_json_array(out, "seriesCountByMetricName", &status.series_by_metric);
+        push_name_count_json_array(out, "labelValueCountByLabelName", &status.values_by_label);
+        push_name_count_json_array(out, "memoryInBytesByLabelName", &status.memory_by_label);
+        push_name_count_json_array(out, "seriesCountByLabelValuePair", &status.series_by_pair);
         out.push('}');
     }))
 }
@@ -141,7 +141,7 @@ pub(crate) async fn get_tsdb_status(State(state): SharedState, params: Params) -
 /// Returns the disk usage and ingestion rate of each node.
 pub(crate) async fn get_node_usage(State(state): SharedState) -> Response {
     let nodes = match &state.usage {
-        Some(peers) => peers.collect_from_all_nodes().await,
+        Some(peers) => peers.collect_status_lists_from_nodes().await,
         None => Vec::new(),
     };
     let (nodes, warnings) = decode_node_responses::<serde_json::Value>(nodes, "usage figures");
@@ -156,5 +156,5 @@ pub(crate) async fn get_reload_error(
 ) -> Result<Response, ApiError> {
     request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
     let error = (state.runtime_info)().reload_error;
-    Ok(success_response(|out| push_string_object(out, &[("error", &mask_url_passwords(&error))])))
+    Ok(success_response(|out| push_json_string_object(out, &[("error", &mask_url_passwords(&error))])))
 }

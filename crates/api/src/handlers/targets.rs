@@ -52,7 +52,7 @@ fn push_active_target(out: &mut String, target: &TargetStatus) {
     push_string_field(out, "scrapeInterval", &time::format_duration(target.interval_ms));
     push_string_field(out, "scrapeTimeout", &time::format_duration(target.timeout_ms));
 
-    // In a cluster of several nodes, name the one that scrapes the target.
+    // In a cluster of several nodes, report which node scrapes the target.
     if !target.node.is_empty() {
         push_string_field(out, "node", &target.node);
         push_string_field(out, "nodeReason", &target.node_reason);
@@ -180,7 +180,7 @@ pub(crate) async fn get_relabel_steps(
     let mut keep = true;
     let mut steps = String::new();
     push_json_array(&mut steps, &rules, |out, rule| {
-        keep = keep && rule.apply(&mut builder);
+        keep = keep && rule.apply_to_labels(&mut builder);
         let labels = if keep { builder.build().unwrap_or_default() } else { Labels::empty() };
         out.push_str(r#"{"rule":"#);
         push_relabel_rule(out, rule.config());

@@ -14,7 +14,7 @@ use crate::error::ApiError;
 use crate::http::body::success_with_warnings;
 use crate::params::{Params, visible_tenants};
 use crate::peer_lists::decode_node_responses;
-use crate::recent_queries::{Costs, QueryCost, QueryKey, RANKINGS, top_queries_by};
+use crate::recent_queries::{Costs, QueryCost, QueryKey, RANKINGS, most_expensive_queries};
 use crate::state::{ApiState, SharedState};
 
 const MAX_QUERY_CHARS: usize = 4_000;
@@ -30,7 +30,7 @@ pub(crate) struct QueryTimer<'s> {
 }
 
 impl<'s> QueryTimer<'s> {
-    pub(crate) fn start_timing(state: &'s ApiState, params: &Params, range_ms: i64) -> Self {
+    pub(crate) fn start_timing_query(state: &'s ApiState, params: &Params, range_ms: i64) -> Self {
         let query = first_chars(params.get("query"), MAX_QUERY_CHARS).to_owned();
         let key = QueryKey {
             tenant: params.tenant().to_string(),
@@ -41,7 +41,7 @@ impl<'s> QueryTimer<'s> {
         Self { state, key, started: state.clock.monotonic_time(), samples: None }
     }
 
-    pub(crate) fn record_success(mut self, samples: u64) {
+    pub(crate) fn record_query_success(mut self, samples: u64) {
         self.samples = Some(samples);
     }
 }
@@ -77,7 +77,7 @@ pub(crate) async fn list_top_queries(
 
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
     let nodes = match &state.recent_queries.peers {
-        Some(peers) => peers.collect_from_all_nodes().await,
+        Some(peers) => peers.collect_status_lists_from_nodes().await,
         None => {
             vec![(String::new(), state.recent_queries.export_recent_queries(state.clock.monotonic_time()))]
         }
@@ -90,12 +90,12 @@ pub(crate) async fn list_top_queries(
             .as_ref()
             .is_none_or(|tenants| tenants.iter().map(TenantId::as_str).any(|tenant| tenant == key.tenant))
         {
-            costs.entry(key).or_default().add_cost(cost);
+            costs.entry(key).or_default().add_query_cost(cost);
         }
     }
 
     let rows = |ranking| {
-        top_queries_by(&costs, ranking, MAX_SHOWN)
+        most_expensive_queries(&costs, ranking, MAX_SHOWN)
             .into_iter()
             .map(|(key, cost)| Row { key, cost })
             .collect::<Vec<_>>()

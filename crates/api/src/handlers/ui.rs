@@ -56,7 +56,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
     const TENANTS: &[Parameter] = &[optional_param("all_tenants", "true")];
     let json = ResponseMedia::Json;
     table
-        .with_scope(AccessScope::TenantRead)
+        .with_access_scope(AccessScope::TenantRead)
         .add_route(
             "/api/v1/dashboards",
             GET,
@@ -89,7 +89,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             "The slowest and most frequent recent queries",
             get(top_queries::list_top_queries),
         )
-        .with_scope(AccessScope::Node)
+        .with_access_scope(AccessScope::Node)
         .add_route(
             "/api/v1/status/usage",
             GET,
@@ -106,7 +106,7 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             "The error of the last reload",
             get(status::get_reload_error),
         )
-        .with_scope(AccessScope::TenantAdmin)
+        .with_access_scope(AccessScope::TenantAdmin)
 }
 
 /// Returns a documentation page as Markdown, or null if there is no such page.
@@ -122,7 +122,8 @@ pub(crate) fn asset_router(state: &ApiState) -> Router<Arc<ApiState>> {
         let mut hasher = DefaultHasher::new();
         text.hash(&mut hasher);
         let etag = format!("W/\"{:x}\"", hasher.finish());
-        router.route(path, get(async move |headers: HeaderMap| serve_asset(&headers, media, text, etag)))
+        router
+            .route(path, get(async move |headers: HeaderMap| serve_static_asset(&headers, media, text, etag)))
     })
 }
 
@@ -142,7 +143,7 @@ pub(crate) async fn redirect_to_home(
     redirect_to_page(&state, "graph", query.as_deref())
 }
 
-pub(crate) async fn serve_document(State(state): State<Arc<ApiState>>) -> Response {
+pub(crate) async fn serve_web_ui_html(State(state): State<Arc<ApiState>>) -> Response {
     let Some(ui) = &state.ui else { return StatusCode::NOT_FOUND.into_response() };
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
@@ -155,7 +156,12 @@ pub(crate) async fn serve_document(State(state): State<Arc<ApiState>>) -> Respon
 
 /// Serves a static asset. Browsers revalidate it by its `etag` on every use, so that a new version
 /// takes effect immediately.
-fn serve_asset(request: &HeaderMap, media: &'static str, text: &'static str, etag: String) -> Response {
+fn serve_static_asset(
+    request: &HeaderMap,
+    media: &'static str,
+    text: &'static str,
+    etag: String,
+) -> Response {
     let is_cached =
         request.get_all(header::IF_NONE_MATCH).iter().any(|tags| tags.as_bytes() == etag.as_bytes());
     let headers = [

@@ -8,7 +8,7 @@ use http::header;
 use crate::error::ApiError;
 use crate::http::body::success_response;
 
-pub(crate) async fn serve_empty_list() -> Response {
+pub(crate) async fn serve_empty_json_list() -> Response {
     success_response(|out| out.push_str("[]"))
 }
 
@@ -22,7 +22,7 @@ const PROFILES: [&str; 7] = ["allocs", "block", "goroutine", "heap", "mutex", "p
 /// Serves a profile index and empty profiles with an explanatory comment, because
 /// `promtool debug all` collects them. Any other path, such as that of Go's traces, responds with
 /// 501.
-pub(crate) async fn serve_empty_profile(request: Request) -> Response {
+pub(crate) async fn serve_empty_pprof_profile(request: Request) -> Response {
     const COMMENT: &str = "Isobar does not collect profiles yet: this profile has no samples.";
     let path = request.uri().path();
     let name = path.strip_prefix("/debug/pprof").map(|name| name.trim_start_matches('/'));

@@ -88,7 +88,7 @@ impl AccessLog {
         path: &str,
         reason: &str,
     ) {
-        if let Some(suppressed) = self.rejections.try_take_token() {
+        if let Some(suppressed) = self.rejections.try_take_rate_limit_token() {
             tracing::warn!(user = %truncate_with_ellipsis(user, 100), client, %method, path = %truncate_with_ellipsis(path, MAX_LOGGED_CHARS), left_out = suppressed, "request rejected: {reason}");
         }
     }
@@ -99,7 +99,7 @@ impl AccessLog {
 pub(crate) struct AuditedParams(Arc<Mutex<String>>);
 
 impl AuditedParams {
-    pub(crate) fn record_params(&self, pairs: &[(String, String)]) {
+    pub(crate) fn record_params_for_audit_log(&self, pairs: &[(String, String)]) {
         let mut text = String::new();
         for (name, value) in pairs {
             if text.len() > MAX_LOGGED_CHARS {
@@ -260,7 +260,7 @@ pub(crate) async fn authorize_request(scope: AccessScope, mut request: Request, 
     request.extensions_mut().insert(audited.clone());
     let response = next.run(request).await;
     if response.status() != StatusCode::METHOD_NOT_ALLOWED
-        && let Some(suppressed) = caller.access_log.changes.try_take_token()
+        && let Some(suppressed) = caller.access_log.changes.try_take_rate_limit_token()
     {
         let user = &caller.name;
         let client = &caller.client;

@@ -25,11 +25,15 @@ pub(crate) struct Guard {
 impl Guard {
     /// Sets up the reporting of web configuration reloads, and warns if users are restricted to
     /// tenants while tenancy is off.
-    pub(crate) fn init_web_config_reporting(&self) {
+    pub(crate) fn init_web_config_reload_reporting(&self) {
         let web = self.state.web.load();
         let state = &self.state;
         let notifications = Arc::clone(&state.notifications);
-        web.report_reloads_to(state.metrics.web_config.clone(), notifications, Arc::clone(&state.clock));
+        web.set_reload_gauge_and_banners(
+            state.metrics.web_config.clone(),
+            notifications,
+            Arc::clone(&state.clock),
+        );
 
         if !web.tenants.is_empty() && !self.state.settings.tenancy_enabled {
             let users: Vec<&String> = web.tenants.keys().collect();
@@ -64,7 +68,7 @@ pub(crate) async fn admission_middleware(
 }
 
 async fn admit_request(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Response> {
-    if web.rate_limiter.as_ref().is_some_and(|rate| rate.try_take_token().is_none()) {
+    if web.rate_limiter.as_ref().is_some_and(|rate| rate.try_take_rate_limit_token().is_none()) {
         // Rate-limited writes get 503 instead of 429, because by default Prometheus drops the
         // samples on a 429.
         if Protocol::from_path(request.uri().path()).is_some() {
@@ -74,7 +78,7 @@ async fn admit_request(web: &Web, guard: &Guard, request: &mut Request) -> Resul
         return Err((StatusCode::TOO_MANY_REQUESTS, "Too Many Requests\n").into_response());
     }
 
-    let client: Arc<str> = describe_client(request).into();
+    let client: Arc<str> = format_client_address(request).into();
     let mut name: Arc<str> = request
         .extensions()
         .get::<ClientCertificate>()
@@ -129,7 +133,7 @@ async fn admit_request(web: &Web, guard: &Guard, request: &mut Request) -> Resul
 
 /// Returns the peer address of a request, followed by its `X-Forwarded-For` header, which is
 /// untrusted.
-fn describe_client(request: &Request) -> String {
+fn format_client_address(request: &Request) -> String {
     let address =
         request.extensions().get::<ClientAddress>().map_or(String::new(), |peer| peer.0.to_string());
     match request.headers().get("x-forwarded-for").map(|value| String::from_utf8_lossy(value.as_bytes())) {

@@ -28,7 +28,7 @@ impl ApiV2Request {
     }
 
     /// Applies Alertmanager's headers and error format to `response`.
-    pub(crate) fn apply_alertmanager_conventions(self, mut response: Response) -> Response {
+    pub(crate) fn set_alertmanager_headers_and_error_format(self, mut response: Response) -> Response {
         let message = match (response.status(), self.unknown_path) {
             (StatusCode::NOT_FOUND, Some(path)) => Some(format!("path {path} was not found")),
             (StatusCode::METHOD_NOT_ALLOWED, _) => {

@@ -26,7 +26,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// The size in bytes of the largest response that is encoded on the request's own thread. Encoding
 /// this much takes less time than decoding a remote write request.
 const MAX_INLINE_BYTES: usize = 256 << 10;
-/// The number of bytes of a response that are encoded first, to estimate its total size.
+/// The number of bytes that are encoded at the start of an HTTP response to estimate its total
+/// size.
 const ESTIMATE_BYTES: usize = 8 << 10;
 /// The number of bytes compressed in one step of about 0.1 ms. A response of at most this size is
 /// compressed inline.
@@ -85,15 +86,16 @@ pub(crate) async fn read_write_request(body: Body, settings: &Settings) -> Resul
 /// Builds a JSON response from `encoder`. A small one has a known length; a large one is streamed.
 pub(crate) fn stream_json_response(mut encoder: impl ChunkedEncoder + Send + Unpin + 'static) -> Response {
     let mut first = String::with_capacity(1 << 10);
-    let total_items = encoder.remaining_items();
-    if encoder.fill_chunk(&mut first, ESTIMATE_BYTES) {
+    let total_items = encoder.unencoded_element_count();
+    if encoder.encode_next_chunk(&mut first, ESTIMATE_BYTES) {
         return json_response(first);
     }
 
-    let expected = first.len().saturating_mul(total_items) / (total_items - encoder.remaining_items()).max(1);
+    let expected =
+        first.len().saturating_mul(total_items) / (total_items - encoder.unencoded_element_count()).max(1);
     if expected <= MAX_INLINE_BYTES {
         first.reserve(expected);
-        if encoder.fill_chunk(&mut first, MAX_INLINE_BYTES) {
+        if encoder.encode_next_chunk(&mut first, MAX_INLINE_BYTES) {
             return json_response(first);
         }
     }
@@ -140,7 +142,7 @@ impl<P: ChunkedEncoder + Unpin> HttpBody for ChunkedBody<P> {
         }
         let Some(encoder) = &mut self.encoder else { return Poll::Ready(None) };
         let mut chunk = String::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 8);
-        if encoder.fill_chunk(&mut chunk, CHUNK_BYTES) {
+        if encoder.encode_next_chunk(&mut chunk, CHUNK_BYTES) {
             self.encoder = None;
         }
         Poll::Ready(Some(Ok(Frame::data(chunk.into()))))
@@ -200,7 +202,7 @@ impl HttpBody for GzipBody {
                         if let Err(error) = encoder.write_all(step) {
                             return Poll::Ready(Some(Err(axum::Error::new(error))));
                         }
-                        query::yield_if_slice_expired();
+                        query::yield_if_time_slice_expired();
                     }
                     std::mem::take(encoder.get_mut())
                 }
@@ -229,11 +231,11 @@ mod tests {
     struct NumberEncoder(u32);
 
     impl ChunkedEncoder for NumberEncoder {
-        fn remaining_items(&self) -> usize {
+        fn unencoded_element_count(&self) -> usize {
             self.0 as usize
         }
 
-        fn fill_chunk(&mut self, out: &mut String, target: usize) -> bool {
+        fn encode_next_chunk(&mut self, out: &mut String, target: usize) -> bool {
             while self.0 > 0 {
                 if out.len() >= target {
                     return false;

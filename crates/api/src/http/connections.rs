@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_an_unread_chunk_times_out() {
+    async fn connection_times_out_only_if_a_response_chunk_stays_unread() {
         const BASE_TIMEOUT: Duration = Duration::from_secs(30);
         const MIN_RATE: MinTransferRate =
             MinTransferRate { base_timeout: BASE_TIMEOUT, bytes_per_second: 1024 };

@@ -112,7 +112,7 @@ mod tests {
 
     type Pairs = Vec<(String, String)>;
 
-    fn owned_pairs(pairs: &[(&str, &str)]) -> Pairs {
+    fn to_owned_string_pairs(pairs: &[(&str, &str)]) -> Pairs {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 
@@ -126,7 +126,13 @@ mod tests {
         let decoded = decode("query=a%2Bb+c&match[]=x&match%5B%5D=%C3%A9&&empty&n=").unwrap();
         assert_eq!(
             decoded,
-            owned_pairs(&[("query", "a+b c"), ("match[]", "x"), ("match[]", "é"), ("empty", ""), ("n", "")])
+            to_owned_string_pairs(&[
+                ("query", "a+b c"),
+                ("match[]", "x"),
+                ("match[]", "é"),
+                ("empty", ""),
+                ("n", "")
+            ])
         );
         assert!(decode("a=%zz").unwrap_err().contains("invalid URL escape \"%zz\""));
         assert!(decode("a=%2").unwrap_err().contains("invalid URL escape"));
@@ -156,7 +162,7 @@ mod tests {
 
         assert_eq!(
             parse_multipart(&body).await.unwrap(),
-            owned_pairs(&[("query", "up{a=\"b\"}\n+ 1"), ("match[]", "é")])
+            to_owned_string_pairs(&[("query", "up{a=\"b\"}\n+ 1"), ("match[]", "é")])
         );
         for bad in ["", "--x\r\n", "--x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\nno end"] {
             assert!(

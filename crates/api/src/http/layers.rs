@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use super::alertmanager_conventions::ApiV2Request;
 use super::body::gzip_response;
-use super::offload::offload_body;
+use super::offload::offload_body_to_query_threads;
 use crate::error::{ApiError, ErrorKind};
 use crate::metrics::{HandlerLabel, RequestLabels};
 use crate::params::parse_accept_header;
@@ -60,7 +60,7 @@ pub(crate) async fn apply_response_headers(
     if wants_gzip && response.status() == StatusCode::OK {
         response = gzip_response(response);
     }
-    response = offload_body(response);
+    response = offload_body_to_query_threads(response);
 
     let headers = response.headers_mut();
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -79,7 +79,7 @@ pub(crate) async fn apply_response_headers(
     // response to an allowed origin.
     headers.append(header::VARY, HeaderValue::from_static("Origin"));
     match api_v2 {
-        Some(request) => request.apply_alertmanager_conventions(response),
+        Some(request) => request.set_alertmanager_headers_and_error_format(response),
         None => response,
     }
 }
@@ -87,7 +87,7 @@ pub(crate) async fn apply_response_headers(
 fn allowed_cors_origin(headers: &HeaderMap, state: &ApiState) -> Option<HeaderValue> {
     let regex = state.settings.cors_origin.as_ref()?;
     let origin = headers.get(header::ORIGIN)?;
-    if regex.matches_all() {
+    if regex.matches_any_string() {
         return Some(HeaderValue::from_static("*"));
     }
     origin.to_str().is_ok_and(|text| regex.is_match(text)).then(|| origin.clone())
@@ -95,7 +95,7 @@ fn allowed_cors_origin(headers: &HeaderMap, state: &ApiState) -> Option<HeaderVa
 
 /// Middleware that responds with 503 during startup and shutdown. It also handles `OPTIONS` for all
 /// paths.
-pub(crate) async fn require_ready(
+pub(crate) async fn reject_requests_unless_ready(
     State(state): State<Arc<ApiState>>,
     request: Request,
     next: Next,
@@ -103,7 +103,7 @@ pub(crate) async fn require_ready(
     if request.method() == Method::OPTIONS {
         return StatusCode::NO_CONTENT.into_response();
     }
-    match response_if_not_ready(state.readiness.state()) {
+    match response_if_not_ready(state.readiness.lifecycle_state()) {
         Some(response) => response,
         None => next.run(request).await,
     }

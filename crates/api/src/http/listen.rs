@@ -255,7 +255,7 @@ async fn handshake_and_serve(
             // A rustls error means a rejected certificate or version. Otherwise the client
             // disconnected, as probes do.
             let is_rejected = error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>());
-            match shared.handshake_log_limiter.try_take_token() {
+            match shared.handshake_log_limiter.try_take_rate_limit_token() {
                 Some(suppressed) if is_rejected => {
                     tracing::warn!(%client, %error, left_out = suppressed, "TLS handshake failed");
                 }

@@ -28,14 +28,15 @@ pub(crate) async fn run_on_query_thread<T: Send + 'static>(
 
 /// If `response` is marked [`ComputedBody`], produces its body on the query threads, one batch
 /// ahead of sending.
-pub(crate) fn offload_body(response: Response) -> Response {
+pub(crate) fn offload_body_to_query_threads(response: Response) -> Response {
     if response.extensions().get::<ComputedBody>().is_none() {
         return response;
     }
     response.map(|body| {
-        let first =
-            stream::once(query::spawn_encoding_task(move || produce_chunk_batch(body.into_data_stream())));
-        let batches = first.flat_map(|first| stream::try_unfold(Some(first), next_chunk_batch));
+        let first = stream::once(query::spawn_encoding_task(move || {
+            collect_ready_body_chunks(body.into_data_stream())
+        }));
+        let batches = first.flat_map(|first| stream::try_unfold(Some(first), await_next_body_chunks));
         Body::from_stream(batches.map_ok(stream::iter).try_flatten())
     })
 }
@@ -45,7 +46,7 @@ type Chunks = Vec<Result<Bytes, axum::Error>>;
 /// One batch of encoded chunks of a response body, and the rest of the body unless it has ended.
 type Batch = (Chunks, Option<BodyDataStream>);
 
-fn produce_chunk_batch(mut body: BodyDataStream) -> Batch {
+fn collect_ready_body_chunks(mut body: BodyDataStream) -> Batch {
     let mut chunks = Vec::new();
     while chunks.len() < CHUNKS_PER_BATCH {
         match body.next().now_or_never() {
@@ -56,12 +57,12 @@ fn produce_chunk_batch(mut body: BodyDataStream) -> Batch {
             }
             None => break,
         }
-        query::yield_if_slice_expired();
+        query::yield_if_time_slice_expired();
     }
     (chunks, Some(body))
 }
 
-async fn next_chunk_batch(
+async fn await_next_body_chunks(
     pending: Option<JoinHandle<Batch>>,
 ) -> Result<Option<(Chunks, Option<JoinHandle<Batch>>)>, axum::Error> {
     let Some(pending) = pending else { return Ok(None) };
@@ -73,7 +74,7 @@ async fn next_chunk_batch(
         let Some(chunk) = body.next().await else { return Ok(None) };
         chunks.push(chunk);
     }
-    Ok(Some((chunks, Some(query::spawn_encoding_task(move || produce_chunk_batch(body)).await))))
+    Ok(Some((chunks, Some(query::spawn_encoding_task(move || collect_ready_body_chunks(body)).await))))
 }
 
 #[cfg(test)]
@@ -85,10 +86,12 @@ mod tests {
 
     use super::*;
 
-    fn offloaded_body(chunks: impl futures::Stream<Item = std::io::Result<String>> + Send + 'static) -> Body {
+    fn build_offloaded_body(
+        chunks: impl futures::Stream<Item = std::io::Result<String>> + Send + 'static,
+    ) -> Body {
         let mut response = Response::new(Body::from_stream(chunks));
         response.extensions_mut().insert(ComputedBody);
-        offload_body(response).into_body()
+        offload_body_to_query_threads(response).into_body()
     }
 
     #[tokio::test]
@@ -96,7 +99,7 @@ mod tests {
         for count in [0, 1, CHUNKS_PER_BATCH, 3 * CHUNKS_PER_BATCH + 1] {
             let chunk = |index| Ok(format!("{index} {};", std::thread::current().name().unwrap_or("?")));
             let text =
-                offloaded_body(stream::iter((0..count).map(chunk))).collect().await.unwrap().to_bytes();
+                build_offloaded_body(stream::iter((0..count).map(chunk))).collect().await.unwrap().to_bytes();
             assert_eq!(text, (0..count).map(|index| format!("{index} query;")).collect::<Vec<_>>().concat());
         }
     }
@@ -106,7 +109,7 @@ mod tests {
         let produced = Arc::new(AtomicUsize::new(0));
         let (alive, dropped) = std::sync::mpsc::channel::<()>();
         let counted = Arc::clone(&produced);
-        let mut body = offloaded_body(stream::repeat_with(move || {
+        let mut body = build_offloaded_body(stream::repeat_with(move || {
             let _alive = &alive;
             Ok(counted.fetch_add(1, Ordering::Relaxed).to_string())
         }));
@@ -124,7 +127,7 @@ mod tests {
             .map(|(end, ended)| (end, run_on_query_thread(move || ended.recv()).boxed()))
             .unzip();
         assert!(long.iter_mut().all(|work| work.now_or_never().is_none()));
-        let response = offloaded_body(stream::iter([Ok("a".to_owned())])).collect();
+        let response = build_offloaded_body(stream::iter([Ok("a".to_owned())])).collect();
         let response = tokio::time::timeout(std::time::Duration::from_secs(60), response).await;
         assert_eq!(response.unwrap().unwrap().to_bytes(), "a");
         drop(ends);
@@ -137,7 +140,7 @@ mod tests {
             Ok(index.to_string())
         };
         assert_eq!(
-            offloaded_body(stream::iter(0..3).then(delayed_chunk)).collect().await.unwrap().to_bytes(),
+            build_offloaded_body(stream::iter(0..3).then(delayed_chunk)).collect().await.unwrap().to_bytes(),
             "012"
         );
     }
@@ -146,9 +149,14 @@ mod tests {
     async fn failing_or_panicking_body_ends_with_an_error() {
         let failing = [Ok("a".to_owned()), Err(std::io::Error::other("broken"))];
         assert!(
-            offloaded_body(stream::iter(failing)).collect().await.unwrap_err().to_string().contains("broken")
+            build_offloaded_body(stream::iter(failing))
+                .collect()
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("broken")
         );
-        assert!(offloaded_body(stream::repeat_with(|| panic!("a defect"))).collect().await.is_err());
+        assert!(build_offloaded_body(stream::repeat_with(|| panic!("a defect"))).collect().await.is_err());
         assert_eq!(
             run_on_query_thread::<()>(|| panic!("a defect")).await.unwrap_err().kind,
             ErrorKind::Internal

@@ -55,7 +55,7 @@ impl<S> RawUrls<S> {
         }
     }
 
-    fn deliver_pending_bytes(&mut self, to: &mut ReadBuf<'_>) {
+    fn copy_pending_bytes_to_reader(&mut self, to: &mut ReadBuf<'_>) {
         let count = to.remaining().min(self.pending.len() - self.pending_offset);
         to.put_slice(&self.pending[self.pending_offset..self.pending_offset + count]);
         self.pending_offset += count;
@@ -80,7 +80,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for RawUrls<S> {
             to.set_filled(before);
             self.pending = escaped;
         }
-        self.deliver_pending_bytes(to);
+        self.copy_pending_bytes_to_reader(to);
         Poll::Ready(Ok(()))
     }
 }
@@ -103,8 +103,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for RawUrls<S> {
             None => ready!(Pin::new(&mut this.stream).poll_write_vectored(cx, slices))?,
             Some(0) => ready!(Pin::new(&mut this.stream).poll_write(cx, &[resets::HTTP_1_1_REQUIRED]))?,
             Some(offset) => {
-                // Write only up to the error code byte that must be replaced, so that it is the
-                // first byte of the next call.
+                // Write only up to the HTTP/2 error code byte that must be replaced, so that it is
+                // the first byte of the next write.
                 let first = slices.iter().find(|slice| !slice.is_empty()).map_or(&[][..], |slice| slice);
                 ready!(Pin::new(&mut this.stream).poll_write(cx, &first[..first.len().min(offset)]))?
             }

@@ -31,7 +31,9 @@ pub(crate) fn hold_query_memory(response: Response, memory: &ResultMemory) -> Re
     if size.is_some_and(|bytes| bytes <= SMALL_BYTES) {
         return Ok(response);
     }
-    let Some(result) = memory.hold_for_response(size, BUFFER_BYTES)? else { return Ok(response) };
+    let Some(result) = memory.transfer_result_memory_to_response(size, BUFFER_BYTES)? else {
+        return Ok(response);
+    };
     Ok(response.map(|body| {
         let unsent = Arc::new(Mutex::new(Some(UnsentBody { body, frame: Bytes::new() })));
         let guard =
@@ -67,7 +69,10 @@ struct HeldBody {
 }
 
 impl UnsentBody {
-    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+    fn poll_next_body_chunk(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if self.frame.is_empty() {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) if frame.data_ref().is_some_and(|data| data.len() > LARGE_FRAME_BYTES) => {
@@ -91,7 +96,7 @@ impl HttpBody for HeldBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let chunk = match &mut *self.unsent.lock() {
-            Some(unsent) => ready!(unsent.poll_chunk(cx)),
+            Some(unsent) => ready!(unsent.poll_next_body_chunk(cx)),
             None => Some(Err(axum::Error::new("the response was aborted to free query memory"))),
         };
         if let (Some(remaining), Some(Ok(frame))) = (&mut self.remaining_bytes, &chunk) {

@@ -35,7 +35,7 @@ impl TokenBucket {
 
     /// Takes a token and returns the number of failed attempts since the last success. Returns
     /// `None` if the bucket is empty.
-    pub(crate) fn try_take_token(&self) -> Option<u64> {
+    pub(crate) fn try_take_rate_limit_token(&self) -> Option<u64> {
         let mut state = self.0.lock();
         let now = Instant::now();
         let elapsed = now.saturating_duration_since(state.last_refill);
@@ -62,7 +62,7 @@ mod tests {
         let mut taken = Vec::new();
         for delay in [0, 0, 0, 50, 50, 20, 9_880, 0, 0] {
             tokio::time::advance(Duration::from_millis(delay)).await;
-            taken.push(bucket.try_take_token());
+            taken.push(bucket.try_take_rate_limit_token());
         }
         let expected = [Some(0), Some(0), None, None, Some(2), None, Some(1), Some(0), None];
         assert_eq!(taken, expected);

@@ -12,7 +12,7 @@ use crate::error::ApiError;
 use crate::http::access::Caller;
 use crate::http::listen::ClientAddress;
 use crate::metrics::ProtocolLabel;
-use crate::params::request_tenant;
+use crate::params::resolve_request_tenant;
 use crate::state::ApiState;
 use crate::write_protocol::Protocol;
 
@@ -49,7 +49,7 @@ pub(crate) struct Sender<'a> {
 impl Sender<'_> {
     /// Records that the whole request failed. A retryable failure is listed and logged too, since
     /// it may never succeed, but is not counted as a rejection.
-    pub(crate) fn record_failure(&self, error: &ApiError) {
+    pub(crate) fn record_failed_write_request(&self, error: &ApiError) {
         let is_final = error.http_status().is_client_error();
         if is_final {
             self.count_rejected_request();
@@ -59,7 +59,7 @@ impl Sender<'_> {
 
     /// Records the rejections in `report`, and the data that was `skipped` before the write, each
     /// given as reason, count and example.
-    pub(crate) fn record_partial_rejection<'t>(
+    pub(crate) fn record_partially_rejected_write<'t>(
         &self,
         report: &WriteReport,
         skipped: impl Iterator<Item = (&'static str, u64, &'t str)>,
@@ -94,7 +94,7 @@ impl Sender<'_> {
     }
 
     fn record_and_log_rejection(&self, reason: &str, samples: u64, example: &str, is_final: bool) {
-        let cause = self.build_rejection_key(reason);
+        let cause = self.build_write_rejection_key(reason);
         let example = first_chars(example, MAX_EXAMPLE_CHARS);
         let Some(suppressed) =
             self.state.rejections.record_rejection(&cause, samples, example, self.state.clock.now_ms())
@@ -122,7 +122,7 @@ impl Sender<'_> {
         );
     }
 
-    fn build_rejection_key(&self, reason: &str) -> RejectionKey {
+    fn build_write_rejection_key(&self, reason: &str) -> RejectionKey {
         let Parts { headers, extensions, .. } = self.request;
         let header = |name: &str| {
             let value = String::from_utf8_lossy(headers.get(name)?.as_bytes());
@@ -134,7 +134,7 @@ impl Sender<'_> {
         // Only an authenticated request is attributed to a tenant. Otherwise anyone could add to a
         // tenant's list of rejections just by naming the tenant.
         let caller = extensions.get::<Caller>();
-        let tenant = caller.and_then(|_| request_tenant(self.request, self.state).ok());
+        let tenant = caller.and_then(|_| resolve_request_tenant(self.request, self.state).ok());
         RejectionKey {
             tenant: tenant.as_ref().map_or("", TenantId::as_str).to_owned(),
             address: header("x-forwarded-for").map_or(peer.clone(), |origin| format!("{peer} for {origin}")),

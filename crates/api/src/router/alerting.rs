@@ -11,7 +11,9 @@ use tower::ServiceExt as _;
 
 use super::parameters::{NO_PARAMETERS, NOTIFICATION_LOG, ROUTES};
 use crate::endpoints::{GET, GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_param, path_param};
-use crate::handlers::alertmanager::forward::{Forwarded, can_serve_locally, forward_request};
+use crate::handlers::alertmanager::forward::{
+    Forwarded, can_serve_alerting_locally, forward_request_to_lease_holder,
+};
 use crate::handlers::alertmanager::{post_alerts, silences};
 use crate::handlers::region::alerting as all_regions;
 use crate::handlers::{alertmanager, region, rules};
@@ -55,7 +57,7 @@ pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
     ["", "/alertmanager"].into_iter().fold(table, |table, prefix| {
         let path = |path: &str| format!("{prefix}/api/v2/{path}");
         table
-            .with_scope(AccessScope::TenantAdmin)
+            .with_access_scope(AccessScope::TenantAdmin)
             .add_route(
                 &path("status"),
                 GET,
@@ -103,7 +105,7 @@ pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
                 "Alerts by group and receiver",
                 serve_on_lease_holder(MethodFilter::GET, get(alertmanager::list_alert_groups)),
             )
-            .with_scope(AccessScope::TenantWrite)
+            .with_access_scope(AccessScope::TenantWrite)
             .add_route(
                 &path("alerts"),
                 GET_OR_POST,
@@ -121,7 +123,7 @@ pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
 /// Adds Isobar's own alerting endpoints, which Alertmanager does not have.
 pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
     table
-        .with_scope(AccessScope::TenantAdmin)
+        .with_access_scope(AccessScope::TenantAdmin)
         .add_route(
             "/api/v1/routes",
             GET,
@@ -162,7 +164,7 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
 
 /// Returns the routes that the holder of the alerting lease serves.
 pub(super) fn lease_holder_routes() -> RouteTable {
-    add_alertmanager_routes(add_alerting_routes(RouteTable::with_prefix("")))
+    add_alertmanager_routes(add_alerting_routes(RouteTable::with_path_prefix("")))
 }
 
 /// Wraps `handler` so that requests are served by the node that holds the alerting lease.
@@ -176,10 +178,10 @@ fn serve_on_lease_holder(
             if request.extensions().get::<Forwarded>().is_none()
                 && all_regions::is_multi_region_request(&state, &request)
             {
-                return all_regions::serve_all_regions(state, request).await;
+                return all_regions::serve_multi_region_alertmanager_request(state, request).await;
             }
 
-            if can_serve_locally(&state, request.method()) {
+            if can_serve_alerting_locally(&state, request.method()) {
                 let response = handler.with_state(state).oneshot(request).await;
                 return response.unwrap_or_else(|never| match never {});
             }
@@ -187,7 +189,7 @@ fn serve_on_lease_holder(
             if request.extensions().get::<Forwarded>().is_some() {
                 return (axum::Extension(Forwarded), StatusCode::SERVICE_UNAVAILABLE).into_response();
             }
-            forward_request(&state, request).await.unwrap_or_else(IntoResponse::into_response)
+            forward_request_to_lease_holder(&state, request).await.unwrap_or_else(IntoResponse::into_response)
         }
     })
 }

@@ -14,7 +14,10 @@ pub trait CardinalitySource: Send + Sync {
     fn tenant_limits(&self, tenant: &TenantId) -> TenantLimits;
 
     /// Returns how much of its series and rate limits `tenant` uses.
-    fn limit_usage<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, Result<Vec<LimitUsage>, Failure>>;
+    fn tenant_limit_usage<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+    ) -> BoxFuture<'a, Result<Vec<LimitUsage>, Failure>>;
 
     /// Returns how often queries read each metric of `tenant`, collected from all nodes, and a
     /// warning for each node that is missing from the result.

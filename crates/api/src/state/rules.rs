@@ -32,11 +32,11 @@ pub type Namespaces = BTreeMap<String, Vec<GroupSpec>>;
 /// The store of the rule groups that are managed through the HTTP API.
 pub trait RuleStore: Send + Sync {
     /// Returns all rule groups of `tenant`.
-    fn list_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure>;
+    fn list_rule_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure>;
 
     /// Stores a rule group, replacing any group with the same name. Fails with
     /// [`model::Code::Invalid`] if the group is invalid.
-    fn set_group<'a>(
+    fn store_rule_group<'a>(
         &'a self,
         tenant: &'a TenantId,
         namespace: &'a str,
@@ -45,7 +45,7 @@ pub trait RuleStore: Send + Sync {
 
     /// Removes a rule group, or the whole namespace if `group` is `None`. Returns false if there is
     /// nothing to remove.
-    fn remove_groups<'a>(
+    fn remove_rule_groups<'a>(
         &'a self,
         tenant: &'a TenantId,
         namespace: &'a str,
@@ -56,11 +56,11 @@ pub trait RuleStore: Send + Sync {
 /// The Alertmanager configurations that tenants have stored, as documents of Mimir's API.
 pub trait AlertmanagerConfigStore: Send + Sync {
     /// Returns the configuration document of `tenant`, including its secrets.
-    fn get_config(&self, tenant: &TenantId) -> Result<Option<Vec<u8>>, Failure>;
+    fn get_alertmanager_config(&self, tenant: &TenantId) -> Result<Option<Vec<u8>>, Failure>;
 
     /// Stores the configuration document of `tenant`, or deletes it with `None`. Fails with
     /// [`model::Code::Invalid`] if the document is invalid.
-    fn set_config(
+    fn set_alertmanager_config(
         self: Arc<Self>,
         tenant: TenantId,
         document: Option<Vec<u8>>,
@@ -72,5 +72,5 @@ pub trait AlertingLeaseHolder: Send + Sync {
     /// Sends the lease holder a request encoded by
     /// [`encode_forwarded_request`](crate::encode_forwarded_request), and returns the encoded
     /// response.
-    fn send_request(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    fn send_to_lease_holder(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }

@@ -53,7 +53,7 @@ pub struct DashboardSummary {
 
 impl DashboardFile {
     /// Parses the file and returns its list entry. Fails if it is not a dashboard.
-    pub fn parse_summary(&self) -> Result<DashboardSummary, String> {
+    pub fn parse_dashboard_summary(&self) -> Result<DashboardSummary, String> {
         let mut outer: DashboardSummary =
             serde_json::from_str(self.text.as_ref()?).map_err(|error| error.to_string())?;
         let summary = outer.dashboard.take().map_or(outer, |inner| *inner);

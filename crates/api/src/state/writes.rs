@@ -37,14 +37,14 @@ pub(crate) struct MemoryReservation<'a> {
 impl WritePermits {
     /// Reserves `bytes` of memory for a write request. Fails if the total would exceed `limit`,
     /// unless this is the only request in flight.
-    pub(crate) fn reserve_memory<'a>(
+    pub(crate) fn reserve_write_memory<'a>(
         &'a self,
         bytes: u64,
         limit: u64,
         metrics: &'a ApiMetrics,
     ) -> Result<MemoryReservation<'a>, ApiError> {
         let mut reservation = MemoryReservation { permits: self, metrics, bytes: 0, limit };
-        reservation.reserve_more_bytes(bytes)?;
+        reservation.grow_memory_reservation(bytes)?;
         Ok(reservation)
     }
 
@@ -68,7 +68,7 @@ impl WritePermits {
 impl MemoryReservation<'_> {
     /// Adds `bytes` to this memory reservation. Fails if the total exceeds the limit, unless this
     /// is the only request in flight.
-    pub(crate) fn reserve_more_bytes(&mut self, bytes: u64) -> Result<(), ApiError> {
+    pub(crate) fn grow_memory_reservation(&mut self, bytes: u64) -> Result<(), ApiError> {
         let others = self.permits.bytes.fetch_add(bytes, Ordering::Relaxed) - self.bytes;
         self.metrics.writes_held_bytes.inc_by(bytes as i64);
         self.bytes += bytes;

@@ -6,7 +6,7 @@ use http::Request;
 use model::regex::Regex;
 use serde_json::json;
 
-use crate::support::{Server, TestResponse, default_server, server_with_settings};
+use crate::support::{Server, TestResponse, build_test_server_with_settings, default_server};
 
 async fn send_request(server: &Server, method: &str, path: &str, headers: &[(&str, &str)]) -> TestResponse {
     let request = Request::builder().method(method).uri(path);
@@ -18,7 +18,7 @@ async fn send_request(server: &Server, method: &str, path: &str, headers: &[(&st
 async fn unknown_paths_and_methods_get_a_code_and_a_message() {
     for (route_prefix, prefix) in [("", ""), ("", "/alertmanager"), ("/p", "/p")] {
         let settings = Settings { route_prefix: route_prefix.into(), ..Settings::default() };
-        let server = server_with_settings(settings, Default::default());
+        let server = build_test_server_with_settings(settings, Default::default());
         let path = format!("{prefix}/api/v2/nothing");
         let response = server.get(&path).await;
         assert_eq!(
@@ -69,7 +69,8 @@ async fn silence_changes_are_allowed_via_proxy_or_allowed_origin() {
         ""
     );
     let cors_origin = Some(Regex::compile_anchored("http://karma.example").unwrap());
-    let server = server_with_settings(Settings { cors_origin, ..Settings::default() }, Default::default());
+    let server =
+        build_test_server_with_settings(Settings { cors_origin, ..Settings::default() }, Default::default());
     let preflight = send_request(&server, "OPTIONS", SILENCE, &[origin]).await;
     assert!(preflight.header("access-control-allow-methods").contains("DELETE"));
 }

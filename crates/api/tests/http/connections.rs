@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::support::{Server, server_with_settings};
+use crate::support::{Server, build_test_server_with_settings};
 
 struct ListeningServer {
     address: SocketAddr,
@@ -20,7 +20,7 @@ struct ListeningServer {
 
 async fn start_listening(limits: ListenLimits) -> ListeningServer {
     let settings = api::Settings { body_timeout: Duration::from_millis(200), ..api::Settings::default() };
-    let server = server_with_settings(settings, Default::default());
+    let server = build_test_server_with_settings(settings, Default::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let stop = CancellationToken::new();

@@ -2,19 +2,23 @@
 
 use std::path::Path;
 
-use api::{ParameterLocation, ResponseMedia, all_endpoints, render_markdown_table};
+use api::{ParameterLocation, ResponseMedia, all_http_endpoints, render_markdown_table};
 use axum::body::Body;
 use http::Request;
 
-use crate::support::{Server, TestResponse, server_with_settings};
+use crate::support::{Server, TestResponse, build_test_server_with_settings};
 
 fn server_with_all_apis() -> Server {
     let settings = api::Settings { admin_enabled: true, lifecycle_enabled: true, ..api::Settings::default() };
-    server_with_settings(settings, Default::default())
+    build_test_server_with_settings(settings, Default::default())
 }
 
 /// Requests an endpoint with the example values of its parameters.
-async fn request_with_examples(server: &Server, endpoint: &api::Endpoint, method: &str) -> TestResponse {
+async fn send_request_with_example_params(
+    server: &Server,
+    endpoint: &api::Endpoint,
+    method: &str,
+) -> TestResponse {
     let mut path = endpoint.path.replace("{*", "{");
     let mut query = Vec::new();
     for parameter in endpoint.parameters {
@@ -60,14 +64,14 @@ async fn request_with_examples(server: &Server, endpoint: &api::Endpoint, method
 #[tokio::test]
 async fn every_endpoint_responds_as_declared() {
     let server = server_with_all_apis();
-    let declared = all_endpoints();
+    let declared = all_http_endpoints();
     assert!(declared.len() > 60, "{}", declared.len());
     for endpoint in &declared {
         if endpoint.media == ResponseMedia::Events {
             continue;
         }
         for (index, method) in endpoint.methods.iter().enumerate() {
-            let response = request_with_examples(&server, endpoint, method).await;
+            let response = send_request_with_example_params(&server, endpoint, method).await;
             let context = format!("{method} {}", endpoint.path);
             let code = response.status.as_u16();
             let expected: &[u16] = match endpoint.media {
@@ -118,7 +122,7 @@ async fn openapi_has_every_path_and_method() {
     let text = response.body_text();
     assert!(text.starts_with("openapi: 3.1.0\n"));
 
-    for endpoint in all_endpoints() {
+    for endpoint in all_http_endpoints() {
         let path = format!("\n  {}:\n", serde_json::json!(endpoint.path.replace("{*", "{")));
         let start = text.find(&path).unwrap_or_else(|| panic!("{} is missing", endpoint.path));
         let rest = &text[start + path.len()..];
@@ -136,6 +140,6 @@ async fn openapi_has_every_path_and_method() {
 fn api_reference_contains_the_route_table() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/api.md");
     let text = std::fs::read_to_string(&file).unwrap();
-    let table = render_markdown_table(&all_endpoints());
+    let table = render_markdown_table(&all_http_endpoints());
     assert!(text.contains(&table), "docs/reference/api.md does not have this table; put it in:\n\n{table}");
 }

@@ -9,7 +9,7 @@ use http::Request;
 use model::regex::Regex;
 use serde_json::json;
 
-use crate::support::{default_server, server_with_settings};
+use crate::support::{build_test_server_with_settings, default_server};
 
 #[tokio::test]
 async fn health_and_readiness_endpoints_reflect_the_node_state() {
@@ -33,7 +33,7 @@ async fn health_and_readiness_endpoints_reflect_the_node_state() {
     assert_eq!(server.get("/-/ready").await.status, 200);
 
     for (state, stopping) in [(ReadyState::NotReady, "false"), (ReadyState::Stopping, "true")] {
-        server.readiness.set_state(state);
+        server.readiness.set_lifecycle_state(state);
         assert_eq!(server.get("/-/healthy").await.status, 200);
         for path in ["/-/ready", "/api/v1/query?query=1", "/api/v1/labels", "/federate"] {
             let response = server.get(path).await;
@@ -71,8 +71,10 @@ async fn reload_and_quit_need_the_lifecycle_flag_and_post() {
         );
     }
 
-    let enabled =
-        server_with_settings(Settings { lifecycle_enabled: true, ..Settings::default() }, Default::default());
+    let enabled = build_test_server_with_settings(
+        Settings { lifecycle_enabled: true, ..Settings::default() },
+        Default::default(),
+    );
     assert_eq!(enabled.send_without_body("POST", "/-/reload").await.status, 200);
     enabled.reload_results.lock().push(Err("prometheus.yml:3:1: unknown field".into()));
     let failed = enabled.send_without_body("PUT", "/-/reload").await;
@@ -269,7 +271,7 @@ async fn web_ui_is_served_with_assets_and_a_strict_security_policy() {
 async fn routes_are_served_under_the_route_prefix() {
     let settings =
         Settings { route_prefix: "/mon".into(), external_path: "/out/mon".into(), ..Settings::default() };
-    let server = server_with_settings(settings, Default::default());
+    let server = build_test_server_with_settings(settings, Default::default());
     for path in
         ["/mon/-/healthy", "/mon/api/v1/query?query=1", "/mon/graph", "/mon/metrics", "/mon/ui/app.js"]
     {
@@ -300,7 +302,7 @@ async fn cors_allows_only_matching_origins() {
     {
         let settings =
             Settings { cors_origin: Some(Regex::compile_anchored(pattern).unwrap()), ..Settings::default() };
-        let server = server_with_settings(settings, Default::default());
+        let server = build_test_server_with_settings(settings, Default::default());
         for method in ["GET", "OPTIONS"] {
             assert_eq!(
                 send_request(&server, method).await.header("access-control-allow-origin"),
@@ -331,7 +333,7 @@ async fn unsupported_methods_return_405() {
 #[tokio::test]
 async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
     let without_admin = default_server();
-    without_admin.readiness.set_state(ReadyState::NotReady);
+    without_admin.readiness.set_lifecycle_state(ReadyState::NotReady);
     let response = without_admin.get("/api/v1/cluster/status").await;
     assert_eq!(response.status, 200);
 
@@ -376,7 +378,7 @@ async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
         ("/api/v1/cluster/recover?lost=n2,", 400),
     ];
 
-    let with_admin = server_with_settings(
+    let with_admin = build_test_server_with_settings(
         Settings { admin_enabled: true, ..Settings::default() },
         query::Config::default(),
     );

@@ -10,12 +10,17 @@ use model::seam::{RejectReason, WriteReport};
 use model::{Failure, Histogram};
 use tower::ServiceExt as _;
 
-use super::support::{NOW, Server, TestResponse, default_server, server_with_settings};
+use super::support::{NOW, Server, TestResponse, build_test_server_with_settings, default_server};
 
 const PATH: &str = "/api/v1/otlp/v1/metrics";
 const JSON: &[(&str, &str)] = &[("content-type", "application/json")];
 
-async fn post_body(server: &Server, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> TestResponse {
+async fn send_post_request(
+    server: &Server,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: Vec<u8>,
+) -> TestResponse {
     let mut request = Request::post(path);
     for (name, value) in headers {
         request = request.header(*name, *value);
@@ -47,7 +52,7 @@ fn take_stored_samples(server: &Server) -> Vec<String> {
 /// Asserts that the server accepts a valid OTLP request and passes its sample to the sink.
 async fn assert_valid_request_is_stored(server: &Server) {
     server.sink.batches.lock().clear();
-    let response = post_body(server, PATH, JSON, otlp_gauge_request_json(1.0)).await;
+    let response = send_post_request(server, PATH, JSON, otlp_gauge_request_json(1.0)).await;
     assert_eq!((response.status.as_u16(), response.body_text()), (200, "{}"));
     assert_eq!(
         take_stored_samples(server),
@@ -60,31 +65,38 @@ async fn json_and_protobuf_are_accepted_at_both_paths() {
     let server = default_server();
     assert_valid_request_is_stored(&server).await;
     let gzip_headers = [JSON, &[("content-encoding", "gzip")]].concat();
-    let response =
-        post_body(&server, "/otlp/v1/metrics", &gzip_headers, gzip_compress(&otlp_gauge_request_json(2.0)))
-            .await;
+    let response = send_post_request(
+        &server,
+        "/otlp/v1/metrics",
+        &gzip_headers,
+        gzip_compress(&otlp_gauge_request_json(2.0)),
+    )
+    .await;
     assert_eq!((response.status.as_u16(), response.header("content-type")), (200, "application/json"));
     assert!(take_stored_samples(&server)[0].contains(" 2 "));
 
     // Three hand-encoded protobuf requests for a gauge named "a". The data point is truncated in
     // the first, has no value in the second, and has `as_double: 0` in the third.
     let binary = b"\x0a\x0c\x12\x0a\x12\x08\x0a\x01a\x2a\x03\x0a\x01\x40".to_vec();
-    let response = post_body(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
+    let response =
+        send_post_request(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
     assert_eq!(response.status, 400, "a flag without a value: {}", response.body_text());
     let binary = b"\x0a\x0d\x12\x0b\x12\x09\x0a\x01a\x2a\x04\x0a\x02\x40\x00".to_vec();
-    let response = post_body(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
+    let response =
+        send_post_request(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
     assert!(
         response.status == 200 && response.body_text().contains("has no value"),
         "{}",
         response.body_text()
     );
     let binary = b"\x0a\x14\x12\x12\x12\x10\x0a\x01a\x2a\x0b\x0a\x09\x21\0\0\0\0\0\0\0\0".to_vec();
-    let response = post_body(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
+    let response =
+        send_post_request(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
     assert_eq!((response.status.as_u16(), response.body.len()), (200, 0));
     assert_eq!(response.header("content-type"), "application/x-protobuf");
     assert_eq!(take_stored_samples(&server), ["{\"__name__\": \"a\"} 0 0"]);
 
-    let empty = post_body(&server, PATH, JSON, b"{}".to_vec()).await;
+    let empty = send_post_request(&server, PATH, JSON, b"{}".to_vec()).await;
     assert_eq!((empty.status.as_u16(), empty.body_text()), (200, "{}"));
     assert!(server.sink.batches.lock().is_empty(), "an empty request does not reach the sink");
     assert!(server.get("/metrics").await.body_text().contains("isobar_otlp_samples_total 3\n"));
@@ -94,7 +106,7 @@ async fn json_and_protobuf_are_accepted_at_both_paths() {
 async fn rejections_include_the_reason() {
     let server = default_server();
     let assert_post_rejected = async |headers: &[(&str, &str)], body: Vec<u8>, code: u16, text: &str| {
-        let response = post_body(&server, PATH, headers, body).await;
+        let response = send_post_request(&server, PATH, headers, body).await;
         assert_eq!(response.status, code, "{headers:?}: {}", String::from_utf8_lossy(&response.body));
         let shown = String::from_utf8_lossy(&response.body);
         assert!(shown.contains(text), "{headers:?}: {shown}");
@@ -173,7 +185,7 @@ async fn rejected_points_are_reported_as_partial_success() {
     let unspecified = br#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
         {"name":"d","sum":{"aggregationTemporality":0,"dataPoints":[{"asInt":1},{"asInt":2}]}},
         {"name":"g","gauge":{"dataPoints":[{"asInt":1}]}}]}]}]}"#;
-    let response = post_body(&server, PATH, JSON, unspecified.to_vec()).await;
+    let response = send_post_request(&server, PATH, JSON, unspecified.to_vec()).await;
     assert_eq!(response.status, 200);
     let json = response.body_json();
     assert_eq!(json["partialSuccess"]["rejectedDataPoints"], "2");
@@ -188,14 +200,14 @@ async fn rejected_points_are_reported_as_partial_success() {
     report.rejected.insert(RejectReason::OutOfOrder, 1);
     report.first_reasons.push("g at 0: too late".into());
     *server.sink.result.lock() = Some(Ok(report));
-    let response = post_body(&server, PATH, JSON, otlp_gauge_request_json(1.0)).await;
+    let response = send_post_request(&server, PATH, JSON, otlp_gauge_request_json(1.0)).await;
     assert_eq!(response.status, 200);
     assert_eq!(response.body_json()["partialSuccess"]["rejectedDataPoints"], "1");
     assert!(response.body_text().contains("1 samples were not stored (1 out_of_order); g at 0: too late"));
 
     let busy = Failure::unavailable("shard 3 has no leader", std::time::Duration::from_millis(1500));
     *server.sink.result.lock() = Some(Err(busy));
-    let response = post_body(&server, PATH, JSON, otlp_gauge_request_json(1.0)).await;
+    let response = send_post_request(&server, PATH, JSON, otlp_gauge_request_json(1.0)).await;
     assert_eq!((response.status.as_u16(), response.header("retry-after")), (503, "2"));
     assert_eq!(response.body_text(), r#"{"code":14,"message":"shard 3 has no leader"}"#);
     *server.sink.result.lock() = None;
@@ -204,7 +216,7 @@ async fn rejected_points_are_reported_as_partial_success() {
 
 #[tokio::test]
 async fn histograms_and_tenants_reach_the_sink() {
-    let server = server_with_settings(
+    let server = build_test_server_with_settings(
         api::Settings { tenancy_enabled: true, ..api::Settings::default() },
         Default::default(),
     );
@@ -212,7 +224,7 @@ async fn histograms_and_tenants_reach_the_sink() {
         "aggregationTemporality":2,"dataPoints":[{"startTimeUnixNano":"1000000","timeUnixNano":"2000000","count":"3",
         "scale":2,"positive":{"offset":1,"bucketCounts":["3"]}}]}}]}]}]}"#;
     let headers = [JSON, &[("x-scope-orgid", "team-a")]].concat();
-    assert_eq!(post_body(&server, PATH, &headers, body.to_vec()).await.status, 200);
+    assert_eq!(send_post_request(&server, PATH, &headers, body.to_vec()).await.status, 200);
 
     let batch = server.sink.batches.lock().pop().unwrap();
     assert_eq!(batch.tenant.as_str(), "team-a");
@@ -229,7 +241,7 @@ async fn histograms_and_tenants_reach_the_sink() {
     assert!(*timestamp == 2 && histogram.is_bitwise_equal(&expected), "{histogram:?}");
 
     let bad = [JSON, &[("x-scope-orgid", "../x")]].concat();
-    assert_eq!(post_body(&server, PATH, &bad, otlp_gauge_request_json(1.0)).await.status, 400);
+    assert_eq!(send_post_request(&server, PATH, &bad, otlp_gauge_request_json(1.0)).await.status, 400);
 }
 
 #[tokio::test]
@@ -238,7 +250,7 @@ async fn multi_member_gzip_body_is_accepted() {
     let body = [vec![b' '; 100_000], otlp_gauge_request_json(3.0)].concat();
     let (first, last) = body.split_at(body.len() - 10);
     let headers = [JSON, &[("content-encoding", "gzip")]].concat();
-    let response = post_body(
+    let response = send_post_request(
         &server,
         "/v1/metrics",
         &headers,
@@ -252,7 +264,7 @@ async fn multi_member_gzip_body_is_accepted() {
 #[tokio::test]
 async fn grpc_has_its_status_in_trailers_and_ignores_the_route_prefix() {
     let settings = api::Settings { route_prefix: "/prefix".into(), ..api::Settings::default() };
-    let server = server_with_settings(settings, Default::default());
+    let server = build_test_server_with_settings(settings, Default::default());
     let call = async |flag: u8, encoding: &str, message: &[u8]| {
         let request = Request::post("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export")
             .header("content-type", "application/grpc")

@@ -4,7 +4,7 @@
 use api::Settings;
 use model::{TenantId, TimeRange};
 
-use crate::support::{assert_rejected, default_server, server_with_settings};
+use crate::support::{assert_api_error_response, build_test_server_with_settings, default_server};
 
 #[tokio::test]
 async fn read_endpoints_without_data_return_well_formed_responses() {
@@ -66,7 +66,7 @@ async fn unimplemented_mutating_endpoints_return_501() {
         ("DELETE", "/config/v1/rules/team/group"),
     ] {
         let response = server.send_without_body(method, path).await;
-        assert_rejected(&response, 501, "not_implemented", "is not implemented yet", path);
+        assert_api_error_response(&response, 501, "not_implemented", "is not implemented yet", path);
     }
     assert_eq!(server.get("/debug/pprof/trace?seconds=1").await.status, 501);
     let profile = server.get("/debug/pprof/profile?seconds=30").await;
@@ -77,12 +77,14 @@ async fn unimplemented_mutating_endpoints_return_501() {
 #[tokio::test]
 async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
     let without_admin = default_server();
-    let with_admin =
-        server_with_settings(Settings { admin_enabled: true, ..Settings::default() }, Default::default());
+    let with_admin = build_test_server_with_settings(
+        Settings { admin_enabled: true, ..Settings::default() },
+        Default::default(),
+    );
     for path in ["delete_series?match[]=up", "clean_tombstones", "snapshot"] {
         for method in ["POST", "PUT"] {
             let path = format!("/api/v1/admin/tsdb/{path}");
-            assert_rejected(
+            assert_api_error_response(
                 &without_admin.send_without_body(method, &path).await,
                 500,
                 "unavailable",
@@ -91,7 +93,7 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
             );
         }
         let path = format!("/api/v1/admin/tsdb/{path}");
-        assert_rejected(
+        assert_api_error_response(
             &with_admin.get(&path).await,
             405,
             "bad_data",
@@ -108,7 +110,7 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
         name
     );
     let message = "invalid parameter \"skip_head\": unable to parse boolean";
-    assert_rejected(
+    assert_api_error_response(
         &with_admin.post_form(snapshot, "skip_head=si").await,
         400,
         "bad_data",
@@ -123,7 +125,7 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
         ("?match[]=up&start=10&end=5", "end timestamp must not be before start timestamp"),
         ("?match[]=up%7B", "invalid parameter \"match[]\""),
     ] {
-        assert_rejected(
+        assert_api_error_response(
             &with_admin.send_without_body("POST", &format!("{delete}{query}")).await,
             400,
             "bad_data",
@@ -136,14 +138,14 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
     let done = with_admin.post_form(delete, "match[]=up&match[]=down&start=1&end=2").await;
     assert_eq!((done.status.as_u16(), done.body_text()), (204, ""));
     let deleted = with_admin.deleted.lock().clone();
-    assert_eq!(deleted, [(TenantId::anonymous(), 2, TimeRange::closed(1_000, 2_000))]);
+    assert_eq!(deleted, [(TenantId::anonymous(), 2, TimeRange::from_inclusive_bounds(1_000, 2_000))]);
 }
 
 #[tokio::test]
 async fn doubled_and_trailing_slashes_redirect_to_the_clean_path() {
     let route_prefix = "/inner".to_owned();
     let external_path = "/outer".to_owned();
-    let prefixed = server_with_settings(
+    let prefixed = build_test_server_with_settings(
         Settings { route_prefix, external_path, ..Settings::default() },
         Default::default(),
     );

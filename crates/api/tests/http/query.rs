@@ -6,7 +6,7 @@ use axum::body::Body;
 use http::Request;
 use serde_json::json;
 
-use crate::support::{NOW, assert_rejected, default_server, server_with_settings};
+use crate::support::{NOW, assert_api_error_response, build_test_server_with_settings, default_server};
 
 #[tokio::test]
 async fn instant_queries_work_by_get_and_form_post() {
@@ -172,13 +172,13 @@ async fn timed_pathological_queries_are_rejected_quickly() {
         let started = tokio::time::Instant::now();
         let response =
             server.post_form("/api/v1/query", &format!("query={}", text.replace('+', "%2B"))).await;
-        assert_rejected(&response, 400, "bad_data", "invalid parameter \"query\"", &text[..20]);
+        assert_api_error_response(&response, 400, "bad_data", "invalid parameter \"query\"", &text[..20]);
         assert!(response.body.len() < 2_000, "no echo of the whole text");
         assert!(started.elapsed().as_secs() < 5);
     }
 
     let many = "match[]=up&".repeat(2_000);
-    assert_rejected(
+    assert_api_error_response(
         &server.post_form("/api/v1/series", &many).await,
         400,
         "bad_data",
@@ -187,7 +187,7 @@ async fn timed_pathological_queries_are_rejected_quickly() {
     );
 
     let huge = "x=".to_owned() + &"y".repeat(5 << 20);
-    assert_rejected(
+    assert_api_error_response(
         &server.post_form("/api/v1/query", &huge).await,
         413,
         "bad_data",
@@ -203,7 +203,7 @@ async fn execution_errors_return_422_and_unavailable_shards_503() {
     server.assert_get_rejected("/api/v1/query?query=label_replace(up,%22job%22,%22y%22,%22instance%22,%22.*%22)%20*%20on(job)%20up", 422, "execution", "many-to-many").await;
     server.reader.is_down.store(true, Ordering::Relaxed);
     let response = server.get("/api/v1/query?query=up&timeout=100ms").await;
-    assert_rejected(&response, 503, "unavailable", "shard 1 is not available: no leader", "down");
+    assert_api_error_response(&response, 503, "unavailable", "shard 1 is not available: no leader", "down");
     assert!(!response.header("retry-after").is_empty());
     server.reader.is_down.store(false, Ordering::Relaxed);
     assert_eq!(server.get("/api/v1/query?query=up").await.status, 200);
@@ -213,7 +213,7 @@ async fn execution_errors_return_422_and_unavailable_shards_503() {
 #[tokio::test]
 async fn a_query_that_needs_too_much_memory_fails() {
     let config = query::Config { max_memory_bytes: 100, ..query::Config::default() };
-    let server = server_with_settings(Default::default(), config);
+    let server = build_test_server_with_settings(Default::default(), config);
     server
         .assert_get_rejected(
             "/api/v1/query?query=sum_over_time(up%5B1h%5D)",
@@ -316,7 +316,7 @@ async fn active_queries_are_listed_and_cancelled() {
     let server = default_server();
     assert_eq!(server.get_response_data("/api/v1/status/active_queries").await, json!([]));
     let missing = server.send_without_body("DELETE", "/api/v1/status/active_queries/12").await;
-    assert_rejected(&missing, 404, "not_found", "no active query with ID \"12\"", "delete");
+    assert_api_error_response(&missing, 404, "not_found", "no active query with ID \"12\"", "delete");
 
     server.reader.is_down.store(true, Ordering::Relaxed);
     // A query stays active while it waits for a shard without a leader.

@@ -6,7 +6,9 @@ use model::Labels;
 
 use api::Settings;
 
-use crate::support::{NOW, Server, TestResponse, default_server, labels_from_pairs, server_with_settings};
+use crate::support::{
+    NOW, Server, TestResponse, build_test_server_with_settings, default_server, labels_from_pairs,
+};
 
 fn append_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
@@ -214,8 +216,10 @@ async fn streamed_chunks_are_sorted_by_labels() {
 
 #[tokio::test]
 async fn invalid_reads_are_rejected_in_plain_text_and_later_reads_work() {
-    let server =
-        server_with_settings(Settings { max_read_samples: 10, ..Settings::default() }, Default::default());
+    let server = build_test_server_with_settings(
+        Settings { max_read_samples: 10, ..Settings::default() },
+        Default::default(),
+    );
     let up: &[(u8, &str, &str)] = &[(0, "__name__", "up")];
     let many = vec![(0, 0, &[] as &[(u8, &str, &str)]); 101];
     for (body, text) in [

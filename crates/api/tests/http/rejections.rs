@@ -13,7 +13,7 @@ use model::TenantId;
 use model::seam::{RejectReason, WriteReport};
 use serde_json::{Value, json};
 
-use crate::support::{Server, TestResponse, default_server, server_with_settings};
+use crate::support::{Server, TestResponse, build_test_server_with_settings, default_server};
 use crate::write::{encode_protobuf_field, snappy_compress};
 
 const WRITE: &str = "/api/v1/write";
@@ -129,8 +129,10 @@ async fn every_kind_of_rejection_is_listed_and_counted() {
 
 #[tokio::test]
 async fn a_user_sees_the_rejections_of_their_tenants_only() {
-    let server =
-        server_with_settings(Settings { tenancy_enabled: true, ..Settings::default() }, Default::default());
+    let server = build_test_server_with_settings(
+        Settings { tenancy_enabled: true, ..Settings::default() },
+        Default::default(),
+    );
     let users = ["alice", "admin"].map(|name| (name.to_owned(), bcrypt::hash("secret", 4).unwrap())).into();
     let user_tenants = [("alice".to_owned(), vec![TenantId::new("a").unwrap()])].into();
     server
@@ -193,7 +195,8 @@ async fn aborted_body_and_rate_limit_are_retryable() {
 #[tokio::test]
 async fn oversized_request_error_names_the_flag() {
     let write_limits = formats::RequestLimits { max_bytes: 1_000 };
-    let server = server_with_settings(Settings { write_limits, ..Settings::default() }, Default::default());
+    let server =
+        build_test_server_with_settings(Settings { write_limits, ..Settings::default() }, Default::default());
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     std::io::Write::write_all(&mut gzip, &[b' '; 1_001]).unwrap();
 

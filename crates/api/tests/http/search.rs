@@ -5,7 +5,7 @@ use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
-use crate::support::{Server, assert_rejected, default_server, server_with_settings};
+use crate::support::{Server, assert_api_error_response, build_test_server_with_settings, default_server};
 
 async fn fetch_search_result_lines(server: &Server, path: &str) -> Vec<Value> {
     let response = server.get(&format!("/api/v1/search/{path}")).await;
@@ -132,7 +132,7 @@ async fn target_metadata_and_relabel_steps_are_listed() {
 #[tokio::test]
 async fn with_tenancy_only_the_default_tenant_sees_targets() {
     let settings = Settings { tenancy_enabled: true, ..Settings::default() };
-    let server = server_with_settings(settings, Default::default());
+    let server = build_test_server_with_settings(settings, Default::default());
     let get_as_tenant = async |path: &str, tenant: &str| {
         let request = http::Request::get(path).header("x-scope-orgid", tenant);
         server.send_request(request.body(axum::body::Body::empty()).unwrap()).await
@@ -149,7 +149,7 @@ async fn with_tenancy_only_the_default_tenant_sees_targets() {
     );
     assert_eq!(get_as_tenant("/api/v1/targets/metadata", "other").await.body_json()["data"], json!([]));
     let hidden = get_as_tenant("/api/v1/scrape_pools/config?scrapePool=x", "other").await;
-    assert_rejected(&hidden, 400, "bad_data", "scrape pool \"x\" not found", "another tenant");
+    assert_api_error_response(&hidden, 400, "bad_data", "scrape pool \"x\" not found", "another tenant");
     assert_eq!(
         get_as_tenant("/api/v1/status/tsdb", "other").await.body_json()["data"]["headStats"]["numSeries"],
         0
@@ -164,19 +164,19 @@ async fn with_tenancy_only_the_default_tenant_sees_targets() {
         (&"x".repeat(151), "must have 1 to 150 bytes"),
     ] {
         let response = get_as_tenant("/api/v1/query?query=1", bad).await;
-        assert_rejected(&response, 400, "bad_data", text, bad);
+        assert_api_error_response(&response, 400, "bad_data", text, bad);
     }
 
     let two = http::Request::get("/api/v1/labels").header("x-scope-orgid", "a").header("thanos-tenant", "b");
     let two = server.send_request(two.body(axum::body::Body::empty()).unwrap()).await;
-    assert_rejected(&two, 400, "bad_data", "the headers name several tenants", "two names");
+    assert_api_error_response(&two, 400, "bad_data", "the headers name several tenants", "two names");
     assert_eq!(get_as_tenant("/api/v1/query?query=1", &"x".repeat(150)).await.status, 200);
 }
 
 #[tokio::test]
 async fn notifications_are_listed_and_streamed() {
     let server = default_server();
-    server.notifications.set_active("something holds", true, 1_000);
+    server.notifications.set_banner_active("something holds", true, 1_000);
     let expected = json!({"text": "something holds", "date": "1970-01-01T00:00:01Z", "active": true});
     assert_eq!(server.get_response_data("/api/v1/notifications").await, json!([expected]));
 
@@ -193,8 +193,8 @@ async fn notifications_are_listed_and_streamed() {
     };
 
     read_until("\"active\":true}\n\n").await;
-    server.notifications.set_active("something holds", false, 2_000);
+    server.notifications.set_banner_active("something holds", false, 2_000);
     read_until("\"active\":false}\n\n").await;
-    server.notifications.close_streams();
+    server.notifications.close_notification_streams();
     assert!(body.frame().await.is_none(), "the stream ends at shutdown");
 }

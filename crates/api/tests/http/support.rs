@@ -124,12 +124,12 @@ impl ShardReader for Reader {
         })
     }
 
-    fn shards_may_overlap(&self, _: TimeRange) -> bool {
+    fn series_may_span_shards(&self, _: TimeRange) -> bool {
         false
     }
 }
 
-/// A sink that records batches and returns a configurable result.
+/// A mock sample sink that records write batches and returns a configurable result.
 #[derive(Default)]
 pub(crate) struct Sink {
     pub(crate) batches: Mutex<Vec<WriteBatch>>,
@@ -218,7 +218,7 @@ impl TargetsView for Targets {
     }
 }
 
-/// The recorded deletions: tenant, number of selectors and time range.
+/// The series deletions that the mock storage received: tenant, number of selectors and time range.
 type Deleted = Arc<Mutex<Vec<(TenantId, usize, TimeRange)>>>;
 
 struct Storage(Deleted);
@@ -360,7 +360,7 @@ impl ClusterView for Cluster {
         }))
     }
 
-    fn change_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn change_cluster_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
         let is_valid = changes == [("replication-factor".to_owned(), "3".to_owned())];
         let result = if is_valid { Ok(()) } else { Err(Failure::invalid("there is no such setting")) };
         Box::pin(std::future::ready(result))
@@ -377,7 +377,7 @@ impl ClusterView for Cluster {
         Box::pin(std::future::ready(result))
     }
 
-    fn operator_notices(&self) -> Vec<String> {
+    fn admin_status_notices(&self) -> Vec<String> {
         vec!["the certificate of n2 runs out".into()]
     }
 
@@ -483,10 +483,10 @@ impl UiSource for Ui {
 }
 
 pub(crate) fn default_server() -> Server {
-    server_with_settings(Settings::default(), query::Config::default())
+    build_test_server_with_settings(Settings::default(), query::Config::default())
 }
 
-pub(crate) fn server_with_settings(settings: Settings, config: query::Config) -> Server {
+pub(crate) fn build_test_server_with_settings(settings: Settings, config: query::Config) -> Server {
     let mut registry = Registry::default();
     let reader = Arc::new(Reader { shards: build_test_shards(), is_down: AtomicBool::new(false) });
     let clock = Arc::new(ManualClock::new(NOW));
@@ -496,7 +496,7 @@ pub(crate) fn server_with_settings(settings: Settings, config: query::Config) ->
 
     let sink = Arc::new(Sink::default());
     let readiness = Arc::new(Readiness::default());
-    readiness.set_state(ReadyState::Ready);
+    readiness.set_lifecycle_state(ReadyState::Ready);
     let not_ready_reason: Arc<Mutex<Option<String>>> = Arc::default();
     let shared_reason = Arc::clone(&not_ready_reason);
     let reloads: Arc<Mutex<Vec<Result<(), String>>>> = Arc::default();
@@ -614,12 +614,18 @@ impl Server {
     /// that a simple query still works.
     pub(crate) async fn assert_get_rejected(&self, path: &str, code: u16, kind: &str, text: &str) {
         let response = self.get(path).await;
-        assert_rejected(&response, code, kind, text, path);
+        assert_api_error_response(&response, code, kind, text, path);
         assert_eq!(self.get("/api/v1/query?query=1").await.status, 200, "after {path}");
     }
 }
 
-pub(crate) fn assert_rejected(response: &TestResponse, code: u16, kind: &str, text: &str, context: &str) {
+pub(crate) fn assert_api_error_response(
+    response: &TestResponse,
+    code: u16,
+    kind: &str,
+    text: &str,
+    context: &str,
+) {
     assert_eq!(response.status, code, "{context}: {}", response.body_text());
     let json = response.body_json();
     assert_eq!((&json["status"], &json["errorType"]), (&"error".into(), &kind.into()), "{context}: {json}");

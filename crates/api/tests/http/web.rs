@@ -11,7 +11,9 @@ use http::Request;
 use model::TenantId;
 use model::regex::Regex;
 
-use crate::support::{Server, TestResponse, assert_rejected, default_server, server_with_settings};
+use crate::support::{
+    Server, TestResponse, assert_api_error_response, build_test_server_with_settings, default_server,
+};
 
 fn set_web_settings(server: &Server, settings: WebSettings) {
     server.web.store(Arc::new(Web::new(settings).unwrap()));
@@ -101,7 +103,7 @@ async fn post_with_headers(server: &Server, path: &str, headers: &[(&str, &str)]
 #[tokio::test]
 async fn cross_site_changes_are_rejected() {
     let settings = Settings { admin_enabled: true, lifecycle_enabled: true, ..Settings::default() };
-    let server = server_with_settings(settings.clone(), Default::default());
+    let server = build_test_server_with_settings(settings.clone(), Default::default());
     let changes = [
         "/api/v1/admin/tsdb/delete_series?match[]=up",
         "/api/v1/cluster/remove?node=n2",
@@ -136,7 +138,13 @@ async fn cross_site_changes_are_rejected() {
     for path in changes {
         for headers in cross_site {
             let response = post_with_headers(&server, path, headers).await;
-            assert_rejected(&response, 403, "forbidden", "from another site", &format!("{path} {headers:?}"));
+            assert_api_error_response(
+                &response,
+                403,
+                "forbidden",
+                "from another site",
+                &format!("{path} {headers:?}"),
+            );
         }
         for headers in same_site {
             assert_ne!(post_with_headers(&server, path, headers).await.status, 403, "{path} {headers:?}");
@@ -148,7 +156,7 @@ async fn cross_site_changes_are_rejected() {
     assert_eq!(post_with_headers(&server, "/api/v1/query?query=1", cross_site[0]).await.status, 200);
 
     let cors_origin = Some(Regex::compile_anchored("https://evil\\.example").unwrap());
-    let allowed = server_with_settings(Settings { cors_origin, ..settings }, Default::default());
+    let allowed = build_test_server_with_settings(Settings { cors_origin, ..settings }, Default::default());
     assert_eq!(post_with_headers(&allowed, changes[0], cross_site[0]).await.status, 204);
     assert_eq!(post_with_headers(&allowed, changes[0], cross_site[3]).await.status, 403);
 }
@@ -165,7 +173,7 @@ async fn users_are_restricted_to_their_tenants() {
         tenancy_enabled: true,
         ..Settings::default()
     };
-    let server = server_with_settings(settings.clone(), Default::default());
+    let server = build_test_server_with_settings(settings.clone(), Default::default());
     let restricted_to = |names: &[&str]| WebSettings {
         user_tenants: [("alice".to_owned(), tenant_ids(names))].into(),
         ..web_settings_with_test_user()
@@ -211,9 +219,16 @@ async fn users_are_restricted_to_their_tenants() {
     set_web_settings(&server, restricted_to(&["a", "b"]));
     assert_eq!(post_with_headers(&server, delete, &headers_for("b")).await.status, 204);
     let unnamed = post_with_headers(&server, delete, &[("authorization", VALID_AUTH)]).await;
-    assert_rejected(&unnamed, 400, "bad_data", "select one of a, b with the X-Scope-OrgID header", delete);
+    assert_api_error_response(
+        &unnamed,
+        400,
+        "bad_data",
+        "select one of a, b with the X-Scope-OrgID header",
+        delete,
+    );
 
-    // A restricted user may not use node-wide endpoints, but may use public ones.
+    // A user who is restricted to certain tenants may not use node-wide endpoints, but may use
+    // public ones.
     for path in [
         "/metrics",
         "/api/v1/status/config",
@@ -241,7 +256,8 @@ async fn users_are_restricted_to_their_tenants() {
     assert_eq!(get_with_authorization(&server, "/metrics", VALID_AUTH).await.status, 200);
 
     // Without tenancy there is only the anonymous tenant, which the user must be allowed to use.
-    let off = server_with_settings(Settings { tenancy_enabled: false, ..settings }, Default::default());
+    let off =
+        build_test_server_with_settings(Settings { tenancy_enabled: false, ..settings }, Default::default());
     set_web_settings(&off, restricted_to(&["a"]));
     assert_eq!(post_with_headers(&off, delete, &headers_for("a")).await.status, 403);
     set_web_settings(&off, restricted_to(&["anonymous"]));
@@ -261,7 +277,7 @@ async fn reload_that_removes_authentication_is_rejected_and_reported() {
     };
 
     assert_eq!(apply_reloaded_config(&server.web, Web::new(users.clone())), Ok(true));
-    assert_eq!((metric().await.as_str(), server.notifications.list_active().len()), ("1", 0));
+    assert_eq!((metric().await.as_str(), server.notifications.list_active_banners().len()), ("1", 0));
 
     let emptied = apply_reloaded_config(&server.web, Web::new(WebSettings::default())).unwrap_err();
     assert!(
@@ -269,8 +285,8 @@ async fn reload_that_removes_authentication_is_rejected_and_reported() {
         "{emptied}"
     );
     assert_eq!(server.get("/api/v1/query?query=1").await.status, 401);
-    assert_eq!((metric().await.as_str(), server.notifications.list_active().len()), ("0", 1));
+    assert_eq!((metric().await.as_str(), server.notifications.list_active_banners().len()), ("0", 1));
 
     assert_eq!(apply_reloaded_config(&server.web, Web::new(users.clone())), Ok(false));
-    assert_eq!((metric().await.as_str(), server.notifications.list_active().len()), ("1", 0));
+    assert_eq!((metric().await.as_str(), server.notifications.list_active_banners().len()), ("1", 0));
 }

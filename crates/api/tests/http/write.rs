@@ -8,7 +8,9 @@ use model::seam::fake::RecordingSink;
 use model::seam::{RejectReason, WriteReport};
 use model::{Code, Failure};
 
-use crate::support::{Server, TestResponse, default_server, labels_from_pairs, server_with_settings};
+use crate::support::{
+    Server, TestResponse, build_test_server_with_settings, default_server, labels_from_pairs,
+};
 
 pub(crate) fn encode_protobuf_field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let mut out = vec![number << 3 | 2];
@@ -41,7 +43,12 @@ pub(crate) fn snappy_compress(body: &[u8]) -> Vec<u8> {
     formats::snappy::compress(body).unwrap()
 }
 
-async fn post_body(server: &Server, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> TestResponse {
+async fn send_post_request(
+    server: &Server,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: Vec<u8>,
+) -> TestResponse {
     let mut request = Request::post(path);
     for (name, value) in headers {
         request = request.header(*name, *value);
@@ -61,7 +68,7 @@ fn write_request_for_up_metric(value: f64) -> Vec<u8> {
 
 async fn assert_write_succeeds(server: &Server) {
     assert_eq!(
-        post_body(server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0)).await.status,
+        send_post_request(server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0)).await.status,
         204
     );
 }
@@ -70,7 +77,7 @@ async fn assert_write_succeeds(server: &Server) {
 async fn write_reaches_the_sink_at_all_three_paths() {
     let server = default_server();
     for path in ["/api/v1/write", "/api/v1/push", "/api/v1/receive"] {
-        let response = post_body(&server, path, V1_HEADERS, write_request_for_up_metric(2.5)).await;
+        let response = send_post_request(&server, path, V1_HEADERS, write_request_for_up_metric(2.5)).await;
         assert_eq!((response.status.as_u16(), response.body_text()), (204, ""), "{path}");
         let batches = std::mem::take(&mut *server.sink.batches.lock());
         assert_eq!(batches.len(), 1);
@@ -79,7 +86,7 @@ async fn write_reaches_the_sink_at_all_three_paths() {
         assert_eq!(floats, [(labels_from_pairs(&[("__name__", "up"), ("job", "x")]), 1_000, 2.5)]);
     }
     assert_eq!(
-        post_body(&server, "/api/v1/write", &[], snappy_compress(b"")).await.status,
+        send_post_request(&server, "/api/v1/write", &[], snappy_compress(b"")).await.status,
         204,
         "an empty request"
     );
@@ -98,7 +105,8 @@ async fn unsupported_media_types_return_415() {
             "more than one Content-Encoding",
         ),
     ] {
-        let response = post_body(&server, "/api/v1/write", &headers, write_request_for_up_metric(1.0)).await;
+        let response =
+            send_post_request(&server, "/api/v1/write", &headers, write_request_for_up_metric(1.0)).await;
         assert_eq!(response.status, 415, "{headers:?}");
         assert!(response.body_text().contains(text), "{}", response.body_text());
     }
@@ -125,7 +133,7 @@ async fn malformed_bodies_return_400_and_oversized_bodies_413() {
         (snappy_compress(&vec![0; 33 << 20]), 413),
         (vec![0; 33 << 20], 413),
     ] {
-        let response = post_body(&server, "/api/v1/write", V1_HEADERS, body.clone()).await;
+        let response = send_post_request(&server, "/api/v1/write", V1_HEADERS, body.clone()).await;
         assert_eq!(response.status, code, "{:?}: {}", &body[..body.len().min(12)], response.body_text());
         assert!(!response.body_text().is_empty() && response.body.len() < 500);
     }
@@ -141,7 +149,8 @@ async fn sink_results_map_to_status_codes() {
         async |result: Result<WriteReport, Failure>, code: u16, text: &str, retry: &str| {
             *server.sink.result.lock() = Some(result);
             let response =
-                post_body(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0)).await;
+                send_post_request(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0))
+                    .await;
             assert_eq!(response.status, code);
             assert_eq!(response.body_text(), text);
             assert_eq!(response.header("retry-after"), retry);
@@ -181,7 +190,9 @@ async fn sink_results_map_to_status_codes() {
 async fn a_panic_fails_only_its_request() {
     let server = default_server();
     assert_eq!(
-        post_body(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(666.0)).await.status,
+        send_post_request(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(666.0))
+            .await
+            .status,
         500
     );
     assert_write_succeeds(&server).await;
@@ -191,18 +202,18 @@ async fn a_panic_fails_only_its_request() {
 #[tokio::test]
 async fn memory_for_requests_is_bounded() {
     let settings = api::Settings { max_writes_held_bytes: 50, ..api::Settings::default() };
-    let server = server_with_settings(settings, Default::default());
+    let server = build_test_server_with_settings(settings, Default::default());
 
     // A single write request is admitted regardless of its size; a concurrent request is rejected
     // with a retryable 503.
     let held = server.sink.gate.lock().await;
-    let first = post_body(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0));
+    let first = send_post_request(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0));
     let second = async {
         while server.sink.batches.lock().is_empty() {
             tokio::task::yield_now().await;
         }
         let response =
-            post_body(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(2.0)).await;
+            send_post_request(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(2.0)).await;
         drop(held);
         response
     };
@@ -223,25 +234,31 @@ async fn tenant_header_applies_only_with_tenancy_enabled() {
     let named = [V1_HEADERS, &[("x-scope-orgid", "team-a")]].concat();
     let off = default_server();
     assert_eq!(
-        tenant(&post_body(&off, "/api/v1/write", &named, write_request_for_up_metric(1.0)).await, &off),
+        tenant(
+            &send_post_request(&off, "/api/v1/write", &named, write_request_for_up_metric(1.0)).await,
+            &off
+        ),
         "anonymous"
     );
-    let on = server_with_settings(
+    let on = build_test_server_with_settings(
         api::Settings { tenancy_enabled: true, ..api::Settings::default() },
         Default::default(),
     );
     assert_eq!(
-        tenant(&post_body(&on, "/api/v1/write", &named, write_request_for_up_metric(1.0)).await, &on),
+        tenant(&send_post_request(&on, "/api/v1/write", &named, write_request_for_up_metric(1.0)).await, &on),
         "team-a"
     );
     assert_eq!(
-        tenant(&post_body(&on, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0)).await, &on),
+        tenant(
+            &send_post_request(&on, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0)).await,
+            &on
+        ),
         "anonymous"
     );
     for bad in ["..", ".", "a/b", "a b", "x%00"] {
         let headers = [V1_HEADERS, &[("x-scope-orgid", bad)]].concat();
         assert_eq!(
-            post_body(&on, "/api/v1/write", &headers, write_request_for_up_metric(1.0)).await.status,
+            send_post_request(&on, "/api/v1/write", &headers, write_request_for_up_metric(1.0)).await.status,
             400,
             "{bad}"
         );

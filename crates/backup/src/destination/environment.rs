@@ -8,23 +8,23 @@ use http_client::{ProxyConfig, Secret};
 use super::{ChecksumAlgorithm, Encryption, S3Config};
 
 impl S3Config {
-    pub(super) fn read_environment(&mut self, env: EnvLookup<'_>) -> Result<(), String> {
+    pub(super) fn read_aws_env_variables(&mut self, env: EnvLookup<'_>) -> Result<(), String> {
         let variable = |name: &str| env(name).filter(|value| !value.is_empty());
         self.http.proxy = ProxyConfig::from_environment(env);
-        self.read_sdk_variables(&variable);
+        self.read_aws_sdk_env_variables(&variable);
 
         // If the configuration file has its own access keys, it describes a different account than
         // the environment, so the request and encryption variables do not apply.
         if self.account.keys.is_none() {
-            self.read_request_variables(&variable)?;
-            self.read_encryption_variables(&variable)?;
+            self.read_s3_request_env_variables(&variable)?;
+            self.read_s3_encryption_env_variables(&variable)?;
         }
         Ok(())
     }
 
     /// Passes the environment variables on to the AWS credential chain, translating aliases to the
     /// names that the AWS SDK uses.
-    fn read_sdk_variables(&mut self, env: EnvLookup<'_>) {
+    fn read_aws_sdk_env_variables(&mut self, env: EnvLookup<'_>) {
         let look_up = |name: &str| match name {
             "AWS_SESSION_TOKEN" => {
                 let configured = self.session_token.as_ref().map(|token| token.expose().to_owned());
@@ -47,7 +47,7 @@ impl S3Config {
         self.account.environment = Account::new(&look_up).environment;
     }
 
-    fn read_request_variables(&mut self, env: EnvLookup<'_>) -> Result<(), String> {
+    fn read_s3_request_env_variables(&mut self, env: EnvLookup<'_>) -> Result<(), String> {
         self.skip_signature = read_bool_variable(env, "AWS_SKIP_SIGNATURE")?.unwrap_or(false);
         self.unsigned_payload = read_bool_variable(env, "AWS_UNSIGNED_PAYLOAD")?.unwrap_or(false);
         self.is_directory_bucket = read_bool_variable(env, "AWS_S3_EXPRESS")?.unwrap_or(false);
@@ -66,8 +66,9 @@ impl S3Config {
         Ok(())
     }
 
-    /// Reads the encryption variables. Each key of `sse_config` takes precedence over its variable.
-    fn read_encryption_variables(&mut self, env: EnvLookup<'_>) -> Result<(), String> {
+    /// Reads the environment variables for S3 server-side encryption. Each key of `sse_config`
+    /// takes precedence over its variable.
+    fn read_s3_encryption_env_variables(&mut self, env: EnvLookup<'_>) -> Result<(), String> {
         self.kms_key_id = self.kms_key_id.take().or_else(|| env("AWS_SSE_KMS_KEY_ID"));
         self.bucket_key_enabled = read_bool_variable(env, "AWS_SSE_BUCKET_KEY_ENABLED")?;
         if self.encryption.is_some() {

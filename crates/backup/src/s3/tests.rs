@@ -25,7 +25,7 @@ fn open_store(server: &Server, settings: S3Config, variables: &[(&str, &str)]) -
         "AWS_EC2_METADATA_DISABLED" => Some("true".to_owned()),
         _ => variables.iter().find(|(variable, _)| *variable == name).map(|(_, value)| (*value).to_owned()),
     };
-    match Destination::resolve(None, Some(configured), &environment).unwrap() {
+    match Destination::from_url_config_and_env(None, Some(configured), &environment).unwrap() {
         Destination::S3(config) => S3Store::open(&config).unwrap(),
         other => panic!("{other}"),
     }
@@ -213,6 +213,6 @@ async fn legacy_environment_variables_are_honored() {
 #[test]
 fn unknown_encryption_type_is_rejected() {
     let environment = |name: &str| (name == "AWS_SERVER_SIDE_ENCRYPTION").then(|| "kms".to_owned());
-    let error = Destination::resolve(Some("s3://b"), None, &environment).unwrap_err();
+    let error = Destination::from_url_config_and_env(Some("s3://b"), None, &environment).unwrap_err();
     assert!(error.contains("AWS_SERVER_SIDE_ENCRYPTION must be"), "{error}");
 }

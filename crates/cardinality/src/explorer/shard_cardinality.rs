@@ -14,7 +14,8 @@ const MAX_EXAMPLES: usize = 5;
 /// The approximate number of bytes that one series takes in the index of a day.
 const INDEX_BYTES: u64 = 16;
 
-/// The counting options of a [`model::seam::CardinalityRequest`].
+/// The options of a [`model::seam::CardinalityRequest`] that select which series counts and sizes
+/// are computed.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct CountingOptions {
     pub(super) count_by: Vec<String>,
@@ -47,7 +48,7 @@ struct SizeEstimate {
 
 impl ShardCardinality {
     /// Counts the series of `shard` that match `selection`. Blocks the calling thread.
-    pub(super) fn from_shard(
+    pub(super) fn count_shard_series(
         shard: &Shard,
         selection: &SelectRequest,
         options: &CountingOptions,
@@ -77,7 +78,8 @@ impl ShardCardinality {
             row.iter().for_each(|number| series_by_label[*number as usize] += 1);
             if options.focus.is_some() {
                 let focus = find_label(focus);
-                without_focus.insert(table.row_hash(row).wrapping_sub(focus.map_or(0, |label| label.hash)));
+                without_focus
+                    .insert(table.label_set_hash(row).wrapping_sub(focus.map_or(0, |label| label.hash)));
                 by_job.entry_ref(value(job)).or_default().extend(focus.map(|label| label.hash));
             }
             if options.with_bytes {
@@ -91,21 +93,29 @@ impl ShardCardinality {
             Ok(())
         })?;
 
-        tally.add_label_counts(&table, series_by_label, options);
+        tally.add_series_counts_per_label(&table, series_by_label, options);
         Ok(Self {
             bytes_by_metric: sizes
                 .into_iter()
                 .map(|(name, size)| (name, size.bytes * size.series / u64::from(size.measured)))
                 .collect(),
             without_focus: Vec::from_iter(without_focus),
-            focus_by_job: by_job.into_iter().map(|(job, values)| (job, sort_and_dedup(values))).collect(),
+            focus_by_job: by_job
+                .into_iter()
+                .map(|(job, values)| (job, sort_and_dedup_hashes(values)))
+                .collect(),
             ..tally
         })
     }
 
     /// Adds the series counts per label name and value. The same label value may be added more than
     /// once; [`CardinalitySum`] merges the duplicates.
-    fn add_label_counts(&mut self, table: &LabelTable, series_by_label: Vec<u64>, options: &CountingOptions) {
+    fn add_series_counts_per_label(
+        &mut self,
+        table: &LabelTable,
+        series_by_label: Vec<u64>,
+        options: &CountingOptions,
+    ) {
         let mut by_name = vec![Vec::new(); table.names.len()];
         for (label, series) in table.labels.iter().zip(series_by_label).filter(|(_, series)| *series > 0) {
             by_name[label.name].push((label, series));
@@ -127,7 +137,7 @@ impl ShardCardinality {
     }
 }
 
-fn sort_and_dedup(mut hashes: Vec<u64>) -> Vec<u64> {
+fn sort_and_dedup_hashes(mut hashes: Vec<u64>) -> Vec<u64> {
     hashes.sort_unstable();
     hashes.dedup();
     hashes
@@ -144,7 +154,7 @@ pub(super) struct CardinalitySum {
 }
 
 impl CardinalitySum {
-    pub(super) fn add_shard(mut self, shard: ShardCardinality) -> Self {
+    pub(super) fn add_shard_cardinality(mut self, shard: ShardCardinality) -> Self {
         self.report.series += shard.series;
         for (name, values) in shard.by_value {
             let sum = self.by_value.entry(name).or_default();
@@ -172,7 +182,7 @@ impl CardinalitySum {
 
     pub(super) fn into_report(self) -> CardinalityReport {
         let mut report = self.report;
-        let count_distinct = |hashes| sort_and_dedup(hashes).len() as u64;
+        let count_distinct = |hashes| sort_and_dedup_hashes(hashes).len() as u64;
         report.by_value =
             self.by_value.into_iter().map(|(name, values)| (name, Vec::from_iter(values))).collect();
         report.labels = self

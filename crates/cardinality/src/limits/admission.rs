@@ -29,26 +29,26 @@ struct Rejections {
 }
 
 impl Limiter {
-    async fn admit_batch(
+    async fn enforce_limits_on_write_batch(
         &self,
         shard: &Arc<Shard>,
         term: u64,
         batch: &ShardBatch,
     ) -> Result<Exclusions, Failure> {
         let pressure = self.shard_memory_pressure(shard.id());
-        let is_limited = self.must_check_known_series(batch);
+        let is_limited = self.needs_admission_for_existing_series(batch);
         let Some(tenant) = batch.tenant.as_ref().filter(|_| is_limited || pressure.is_some()) else {
             return Ok(Exclusions::default());
         };
 
-        let metadata = self.find_excess_metadata(shard, tenant, batch, &pressure)?;
+        let metadata = self.find_metadata_over_limits(shard, tenant, batch, &pressure)?;
         let resolved = ResolvedBatch::new(shard, tenant, batch);
         let (new_series, mut marker_only_series) = resolved.find_new_series();
         let mut rejections = self.reject_series_under_memory_pressure(tenant, &new_series, pressure)?;
 
         if is_limited {
-            let led = self.led_shard_state(shard.id());
-            resolved.record_series_origins(&led.known);
+            let led = self.get_or_create_shard_leader_state(shard.id());
+            resolved.record_series_write_origins(&led.known);
             resolved.record_empty_scrape(&led.known);
             let returning =
                 resolved.find_reactivated_series(&led.known, term, self.clock.now_ms() - ACTIVE_MS);
@@ -75,7 +75,7 @@ impl Limiter {
         }
         let lone_markers = marker_only_series.iter().map(|series| series.position).collect();
         Ok(Exclusions {
-            rejected: self.explain_rejections(tenant, &new_series, rejections),
+            rejected: self.add_cardinality_cause_to_rejections(tenant, &new_series, rejections),
             stale_marker_only_series: lone_markers,
             metadata,
         })
@@ -90,8 +90,8 @@ impl Limiter {
         let Some(reason) = pressure else { return Ok(Rejections::default()) };
         let mut allowance = self.pressure_allowance.lock();
         let mut is_allowed = |series: &Candidate| {
-            series.assigned_reserve().is_some_and(|reserve| {
-                allowance.try_admit(self.memory_limit, tenant, reserve, &series.labels)
+            series.reserved_capacity_class().is_some_and(|reserve| {
+                allowance.try_admit_reserved_series(self.memory_limit, tenant, reserve, &series.labels)
             })
         };
         let positions: HashSet<_> =
@@ -128,7 +128,7 @@ impl Limiter {
 
     /// Records the tenant's new series in its [`GrowthSketch`]. If series were rejected, returns
     /// them with a reason that names the label causing the growth in cardinality.
-    fn explain_rejections(
+    fn add_cardinality_cause_to_rejections(
         &self,
         tenant: &TenantId,
         new_series: &[Candidate],
@@ -147,7 +147,8 @@ impl Limiter {
             .for_each(|series| sketch.add_series(&series.labels, positions.contains(&series.position)));
 
         let reason = reason?;
-        let cause = sketch.describe_growth(metric.as_deref()).map(|cause| format!(": {cause}"));
+        let cause =
+            sketch.describe_highest_cardinality_label(metric.as_deref()).map(|cause| format!(": {cause}"));
         let mut positions = Vec::from_iter(positions);
         positions.sort_unstable();
         Some(RejectedSeries { positions, reason: reason + &cause.unwrap_or_default() })
@@ -156,7 +157,7 @@ impl Limiter {
     /// Returns the positions in the batch of the metadata entries that exceed a limit. Metric
     /// families are distributed over the shards by hash, so each shard enforces an equal share of
     /// the limit without consulting the usage ledger.
-    fn find_excess_metadata(
+    fn find_metadata_over_limits(
         &self,
         shard: &Shard,
         tenant: &TenantId,
@@ -178,7 +179,8 @@ impl Limiter {
             (headroom, _) => ("max_metadata", headroom),
         };
 
-        // A batch may repeat an entry, so count only distinct entries against the headroom.
+        // A batch may repeat a metadata entry, so count only distinct entries against the room left
+        // under the limit.
         let mut ranks = HashMap::new();
         excess.retain(|position| {
             let entry = &batch.metadata[*position];
@@ -191,7 +193,7 @@ impl Limiter {
             self.record_rejections(tenant.as_str(), key, excess.len());
             if let Some(entries) = self
                 .metadata_log
-                .count_events_and_take_if_log_due(excess.len(), tokio::time::Instant::now().into_std())
+                .record_events_and_take_count_to_log(excess.len(), tokio::time::Instant::now().into_std())
             {
                 let family = model::text::truncate_for_message(&batch.metadata[*first].family);
                 tracing::warn!(%tenant, limit = key, family, entries, "dropped metric metadata beyond a limit");
@@ -202,19 +204,19 @@ impl Limiter {
 }
 
 impl SeriesAdmission for Limiter {
-    fn must_check_known_series(&self, batch: &ShardBatch) -> bool {
+    fn needs_admission_for_existing_series(&self, batch: &ShardBatch) -> bool {
         batch
             .tenant
             .as_ref()
             .is_some_and(|tenant| self.limits.load().for_tenant(tenant.as_str()).has_series_limits())
     }
 
-    fn check_admission<'a>(
+    fn find_inadmissible_series_and_metadata<'a>(
         &'a self,
         shard: &'a Arc<Shard>,
         term: u64,
         batch: &'a ShardBatch,
     ) -> BoxFuture<'a, Result<Exclusions, Failure>> {
-        Box::pin(self.admit_batch(shard, term, batch))
+        Box::pin(self.enforce_limits_on_write_batch(shard, term, batch))
     }
 }

@@ -37,13 +37,14 @@ pub(super) struct ReactivatedSeries {
 }
 
 impl Candidate {
-    pub(super) fn assigned_reserve(&self) -> Option<Reserve> {
-        Reserve::for_series(self.origin, self.labels.metric_name())
+    pub(super) fn reserved_capacity_class(&self) -> Option<Reserve> {
+        Reserve::category_for_series(self.origin, self.labels.metric_name())
     }
 }
 
 /// The per-shard series state that every write of a tenant with limits reads. Unlike the shard's
-/// series counts (`ShardAccount`), it is never locked during a request to the usage ledger.
+/// series counts (`ShardAccount`), it is never locked during a request to the ledger that tracks
+/// the tenants' usage.
 #[derive(Debug, Default)]
 pub(super) struct KnownSeries {
     /// The shard leader's Raft term at the last recount of the shard's active series.
@@ -73,7 +74,7 @@ impl<'a> ResolvedBatch<'a> {
             ShardSeries::New { labels, .. } => Some(labels),
             ShardSeries::Known(_) => None,
         });
-        let mut found = shard.lookup_refs(tenant, &labelled.collect::<Vec<_>>()).into_iter();
+        let mut found = shard.lookup_series_refs(tenant, &labelled.collect::<Vec<_>>()).into_iter();
         let refs = batch.series.iter().map(|series| match series {
             ShardSeries::New { .. } => found.next().flatten(),
             ShardSeries::Known(reference) => Some(reference.0),
@@ -84,7 +85,7 @@ impl<'a> ResolvedBatch<'a> {
     /// Returns the write origin of the series at `position` in the batch. The scraper appends its
     /// report series last, so an `up` series earlier in the batch was exposed by the target and
     /// counts as external.
-    fn series_origin_at(&self, position: usize) -> WriteOrigin {
+    fn series_write_origin_at(&self, position: usize) -> WriteOrigin {
         match self.batch.origin {
             WriteOrigin::Scrape if position + SCRAPE_REPORT_NAMES.len() < self.refs.len() => {
                 WriteOrigin::External
@@ -93,13 +94,17 @@ impl<'a> ResolvedBatch<'a> {
         }
     }
 
-    fn existing_series(&self) -> impl Iterator<Item = (usize, u64)> {
+    fn existing_series_positions_and_refs(&self) -> impl Iterator<Item = (usize, u64)> {
         self.refs.iter().enumerate().filter_map(|(position, reference)| Some((position, (*reference)?)))
     }
 
     /// Yields (timestamp, is staleness marker) for each sample of a series that is within the
     /// batch's accepted time range and not before `oldest`.
-    fn accepted_samples(&self, position: usize, oldest: i64) -> impl Iterator<Item = (i64, bool)> {
+    fn sample_times_in_accepted_range(
+        &self,
+        position: usize,
+        oldest: i64,
+    ) -> impl Iterator<Item = (i64, bool)> {
         let ShardBatch { ends, samples, histograms, min_timestamp, max_timestamp, .. } = self.batch;
         let from = position.checked_sub(1).and_then(|before| ends.get(before)).copied().unwrap_or_default();
         let until = ends.get(position).copied().unwrap_or(from);
@@ -121,18 +126,18 @@ impl<'a> ResolvedBatch<'a> {
             return (with_samples, with_markers);
         }
 
-        let retention_floor = self.shard.retention_floors(self.tenant);
+        let retention_floor = self.shard.retention_cutoff_by_series(self.tenant);
         for (position, (series, reference)) in self.batch.series.iter().zip(&self.refs).enumerate() {
             let (ShardSeries::New { labels, key }, None) = (series, reference) else { continue };
             let Some(only_markers) = self
-                .accepted_samples(position, retention_floor(labels))
+                .sample_times_in_accepted_range(position, retention_floor(labels))
                 .map(|(_, is_marker)| is_marker)
                 .reduce(|a, b| a && b)
             else {
                 continue;
             };
 
-            let origin = self.series_origin_at(position);
+            let origin = self.series_write_origin_at(position);
             // Imports are verified sample by sample, so their staleness markers must be stored.
             let is_lone_marker = only_markers && origin != WriteOrigin::Import;
             let list = if is_lone_marker { &mut with_markers } else { &mut with_samples };
@@ -149,7 +154,7 @@ impl<'a> ResolvedBatch<'a> {
 
     /// Records that the batch's existing series are written by a rule or by the scraper. Such
     /// series may have been created before this node became leader or before the tenant had limits.
-    pub(super) fn record_series_origins(&self, known: &Mutex<KnownSeries>) {
+    pub(super) fn record_series_write_origins(&self, known: &Mutex<KnownSeries>) {
         if !matches!(self.batch.origin, WriteOrigin::Rule | WriteOrigin::Scrape) {
             return;
         }
@@ -158,8 +163,8 @@ impl<'a> ResolvedBatch<'a> {
             return;
         }
 
-        for (position, reference) in self.existing_series() {
-            let origin = self.series_origin_at(position);
+        for (position, reference) in self.existing_series_positions_and_refs() {
+            let origin = self.series_write_origin_at(position);
             if origin != WriteOrigin::External {
                 known.origins.set_series_origin(reference, origin);
             }
@@ -176,7 +181,7 @@ impl<'a> ResolvedBatch<'a> {
     ) -> Vec<Candidate> {
         let (positions, refs): (Vec<usize>, Vec<u64>) = {
             let known = known.lock();
-            self.existing_series()
+            self.existing_series_positions_and_refs()
                 .filter(|(_, reference)| known.term != term || known.inactive.contains(*reference))
                 .unzip()
         };
@@ -185,7 +190,7 @@ impl<'a> ResolvedBatch<'a> {
         let to_candidate = |((position, reference), series): ((usize, u64), Option<(Labels, i64)>)| {
             let (labels, last_ms) = series?;
             let (next_ms, _) = self
-                .accepted_samples(position, last_ms.saturating_add(1))
+                .sample_times_in_accepted_range(position, last_ms.saturating_add(1))
                 .find(|(_, is_marker)| !is_marker)?;
 
             // Delayed samples (from an outage or a lagging sender) that continue the series without
@@ -196,14 +201,15 @@ impl<'a> ResolvedBatch<'a> {
                 return None;
             }
 
-            let key = labels.filter_by_name(|name| ![METRIC_NAME, "le", "quantile"].contains(&name)).hash128()
-                as u64;
+            let key = labels
+                .filter_labels_by_name(|name| ![METRIC_NAME, "le", "quantile"].contains(&name))
+                .hash128() as u64;
             let returning = Some(ReactivatedSeries { series_ref: reference, last_ms });
             Some(Candidate {
                 position,
                 labels,
                 key,
-                origin: self.series_origin_at(position),
+                origin: self.series_write_origin_at(position),
                 reactivated: returning,
             })
         };

@@ -65,7 +65,7 @@ impl Scope {
     }
 
     /// Returns whether the limit counts the series created today instead of the active series.
-    pub(super) fn is_daily(&self) -> bool {
+    pub(super) fn is_daily_series_limit(&self) -> bool {
         matches!(self, Self::CreatedToday | Self::Reserve(ReserveScope { is_daily: true, .. }))
     }
 }
@@ -105,14 +105,14 @@ impl From<WireScope> for Scope {
             WireScope::Metric(name) => Self::Metric(name),
             WireScope::LabelSet(text) if text == METADATA => Self::Metadata,
             WireScope::LabelSet(text) => {
-                parse_reserve_scope(&text).map_or(Self::LabelSet(text), Self::Reserve)
+                parse_reserved_capacity_scope(&text).map_or(Self::LabelSet(text), Self::Reserve)
             }
             WireScope::CreatedToday => Self::CreatedToday,
         }
     }
 }
 
-fn parse_reserve_scope(text: &str) -> Option<ReserveScope> {
+fn parse_reserved_capacity_scope(text: &str) -> Option<ReserveScope> {
     let (name, rest) = text.split_once('/')?;
     let (is_daily, metric) = rest.split_once('/')?;
     let reserve = Reserve::ALL.into_iter().find(|reserve| reserve.name() == name)?;
@@ -121,13 +121,13 @@ fn parse_reserve_scope(text: &str) -> Option<ReserveScope> {
 
 /// Returns the scope and value of each limit that a series counts against. A series with a
 /// `reserve` counts only against that reserved capacity, and not against the tenant's limits.
-pub(super) fn scopes_for_series(
+pub(super) fn limit_scopes_for_series(
     limits: &TenantLimits,
     labels: &Labels,
     reserve: Option<Reserve>,
 ) -> Vec<(Scope, u64)> {
     if let Some(reserve) = reserve {
-        let scopes = ReserveScope::all_for_metric(reserve, &per_metric_cap_key(labels))
+        let scopes = ReserveScope::limit_scopes_for_metric(reserve, &per_metric_cap_key(labels))
             .map(|scope| (scope.series_limit(limits), scope));
         let limited = scopes.into_iter().filter(|(limit, _)| *limit > 0);
         return limited.map(|(limit, scope)| (Scope::Reserve(scope), limit)).collect();
@@ -165,7 +165,7 @@ pub(super) struct Claims {
 impl Claims {
     /// Builds the capacity claims for `series`. Also returns, for each series, the index of the
     /// admission unit that it belongs to.
-    pub(super) fn from_candidates(limits: &TenantLimits, series: &[&Candidate]) -> (Self, Vec<usize>) {
+    pub(super) fn from_candidate_series(limits: &TenantLimits, series: &[&Candidate]) -> (Self, Vec<usize>) {
         let mut claims = Self::default();
         let mut scopes = HashMap::new();
         let mut families = HashMap::new();
@@ -183,8 +183,9 @@ impl Claims {
                     claims.units.len() - 1
                 });
 
-                let mut series_scopes = scopes_for_series(limits, labels, candidate.assigned_reserve());
-                series_scopes.retain(|(scope, _)| returning.is_none() || !scope.is_daily());
+                let mut series_scopes =
+                    limit_scopes_for_series(limits, labels, candidate.reserved_capacity_class());
+                series_scopes.retain(|(scope, _)| returning.is_none() || !scope.is_daily_series_limit());
                 for (scope, limit) in series_scopes {
                     claims.units[unit].push(*scopes.entry(scope).or_insert_with_key(|scope| {
                         claims.scopes.push((scope.clone(), limit));
@@ -200,7 +201,7 @@ impl Claims {
     /// Admits each unit of series, in order, if it fits within `headroom`, the remaining capacity
     /// of each limit. The usage ledger and the shard's leader both run this computation, so only
     /// the headroom is sent between them.
-    pub(super) fn admit_within_headroom(&self, headroom: &[u64]) -> AdmissionDecision {
+    pub(super) fn admit_series_within_headroom(&self, headroom: &[u64]) -> AdmissionDecision {
         let mut granted = vec![0; self.scopes.len()];
         let try_admit = |unit: &Vec<usize>| {
             unit.iter().for_each(|scope| granted[*scope] += 1);
@@ -228,7 +229,7 @@ mod tests {
     use super::*;
     use crate::limits::candidates::ReactivatedSeries;
 
-    fn new_candidate(&(name, le, key): &(&str, &str, u64)) -> Candidate {
+    fn new_candidate_series(&(name, le, key): &(&str, &str, u64)) -> Candidate {
         let labels = Labels::empty().with_label("__name__", name).with_label("le", le);
         Candidate { position: 0, labels, key, origin: WriteOrigin::External, reactivated: None }
     }
@@ -236,9 +237,9 @@ mod tests {
     /// For each series, returns the key of the limit that rejects it in an empty cluster, or an
     /// empty string.
     fn exceeded_limit_keys(limits: &TenantLimits, series: &[Candidate]) -> Vec<&'static str> {
-        let (claims, units) = Claims::from_candidates(limits, &Vec::from_iter(series));
+        let (claims, units) = Claims::from_candidate_series(limits, &Vec::from_iter(series));
         let full = claims
-            .admit_within_headroom(&claims.scopes.iter().map(|(_, limit)| *limit).collect::<Vec<_>>())
+            .admit_series_within_headroom(&claims.scopes.iter().map(|(_, limit)| *limit).collect::<Vec<_>>())
             .exceeded_scopes;
         units.iter().map(|unit| full[*unit].map_or("", |scope| claims.scopes[scope].0.config_key())).collect()
     }
@@ -249,7 +250,7 @@ mod tests {
         limits: &TenantLimits,
         series: &[(&str, &str, u64)],
     ) -> Vec<&'static str> {
-        exceeded_limit_keys(limits, &series.iter().map(new_candidate).collect::<Vec<_>>())
+        exceeded_limit_keys(limits, &series.iter().map(new_candidate_series).collect::<Vec<_>>())
     }
 
     #[test]
@@ -263,14 +264,15 @@ mod tests {
             ..TenantLimits::default()
         };
 
-        let rule_candidate = |series| Candidate { origin: WriteOrigin::Rule, ..new_candidate(&series) };
+        let rule_candidate =
+            |series| Candidate { origin: WriteOrigin::Rule, ..new_candidate_series(&series) };
         let rules =
             [("r", "1", 1), ("r", "2", 2), ("r", "3", 3), ("s", "1", 4), ("t", "1", 5), ("u", "1", 6)];
         let mut series = Vec::from(rules.map(rule_candidate));
         series.extend([
             rule_candidate(("ALERTS", "", 7)),
-            new_candidate(&("up", "", 8)),
-            new_candidate(&("m", "", 9)),
+            new_candidate_series(&("up", "", 8)),
+            new_candidate_series(&("m", "", 9)),
         ]);
 
         assert_eq!(
@@ -283,7 +285,7 @@ mod tests {
     fn runaway_alerting_rule_leaves_headroom_for_other_alerts() {
         let limits = TenantLimits { max_series: 1, reserved_series: 4, ..TenantLimits::default() };
         let state = |(key, (name, alert)): (u64, (&str, &str))| {
-            let series = new_candidate(&(name, &key.to_string(), key));
+            let series = new_candidate_series(&(name, &key.to_string(), key));
             Candidate {
                 origin: WriteOrigin::Rule,
                 labels: series.labels.with_label("alertname", alert),
@@ -304,13 +306,13 @@ mod tests {
         let limits = TenantLimits { max_series: 2, max_new_series_per_day: 1, ..TenantLimits::default() };
         let returning = Some(ReactivatedSeries { series_ref: 1, last_ms: 0 });
         let series = [("a", "", 1), ("b", "", 2), ("c", "", 3)]
-            .map(|series| Candidate { reactivated: returning, ..new_candidate(&series) });
+            .map(|series| Candidate { reactivated: returning, ..new_candidate_series(&series) });
         assert_eq!(exceeded_limit_keys(&limits, &series), ["", "", "max_series"]);
     }
 
     #[test]
     fn every_limit_scope_has_backward_compatible_encoding() {
-        let reserves = ReserveScope::all_for_metric(Reserve::Rules, "a/b").map(Scope::Reserve);
+        let reserves = ReserveScope::limit_scopes_for_metric(Reserve::Rules, "a/b").map(Scope::Reserve);
         let label_set = Scope::from_label_set(&Labels::empty().with_label("a", "/true/"));
         for scope in reserves.into_iter().chain([Scope::Metadata, label_set]) {
             let text = serde_json::to_string(&scope).unwrap();

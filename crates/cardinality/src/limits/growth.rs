@@ -47,8 +47,8 @@ impl GrowthSketch {
         }
 
         if self.metrics.len() >= MAX_NAMES && !self.metrics.contains_key(name) {
-            // Evict half of the metrics at once, so that a new metric has time to grow before the
-            // next eviction.
+            // Evict half of the tracked metrics at once, so that a newly tracked metric can
+            // accumulate label values before the next eviction.
             let mut ranked: Vec<_> = self.metrics.drain().collect();
             ranked.sort_unstable_by_key(|(_, metric)| (metric.is_rejected, metric.max_distinct_values));
             self.metrics.extend(ranked.drain(MAX_NAMES / 2..));
@@ -76,7 +76,7 @@ impl GrowthSketch {
 
     /// Describes the label with the most values, either in `metric` or, if that is `None`, in any
     /// metric with rejected series.
-    pub(super) fn describe_growth(&self, metric: Option<&str>) -> Option<String> {
+    pub(super) fn describe_highest_cardinality_label(&self, metric: Option<&str>) -> Option<String> {
         let metrics =
             self.metrics.iter().filter(|(name, m)| metric.map_or(m.is_rejected, |only| only == *name));
         let labels = metrics
@@ -117,7 +117,7 @@ mod tests {
             sketch.add_series(&series_labels(&format!("other{}", i % 200), 0, 0), true);
             sketch.add_series(&series_labels("m49", i / 2, i), true);
         }
-        let text = sketch.describe_growth(None).unwrap();
+        let text = sketch.describe_highest_cardinality_label(None).unwrap();
         assert!(text.starts_with(r#"label "id" of metric "m49" has at least 1000 values"#), "{text}");
         assert!(sketch.metrics.len() <= MAX_NAMES);
     }
@@ -126,8 +126,13 @@ mod tests {
     fn exploding_metric_name_is_reported() {
         let mut sketch = GrowthSketch::default();
         sketch.add_series(&series_labels("a", 0, 0), true);
-        assert_eq!(sketch.describe_growth(None), None);
+        assert_eq!(sketch.describe_highest_cardinality_label(None), None);
         (0..500).for_each(|i| sketch.add_series(&series_labels(&format!("request_{i}"), 0, 0), true));
-        assert!(sketch.describe_growth(None).unwrap().starts_with(r#"label "__name__" has at least 501"#));
+        assert!(
+            sketch
+                .describe_highest_cardinality_label(None)
+                .unwrap()
+                .starts_with(r#"label "__name__" has at least 501"#)
+        );
     }
 }

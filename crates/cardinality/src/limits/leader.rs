@@ -19,7 +19,7 @@ use super::origins::SeriesOrigins;
 use super::reserves::{Reserve, ReserveScope};
 use super::usage::{AdmittedSeries, FAILOVER_PERIOD, Recount, TenantUsage};
 use super::{Limiter, REQUEST_TIMEOUT, Request};
-use crate::{RETRY_AFTER, run_blocking, upgrade_if_running};
+use crate::{RETRY_AFTER, run_blocking, upgrade_weak_ref_if_running};
 
 /// The minimum interval between saves of the record of which series in a shard are written by rules
 /// or by the scraper.
@@ -50,28 +50,37 @@ pub(super) struct ShardAccount {
     /// Set while the usage ledger is unavailable: the time at which the outage began, and the last
     /// failure.
     outage: Option<(Duration, Failure)>,
-    /// The write origins of the shard's series, as last saved in the coordination store.
+    /// Which of the shard's series are written by rules or by the scraper, as last saved in the
+    /// coordination store.
     saved_origins: SeriesOrigins,
     next_save: Duration,
 }
 
 impl ShardAccount {
-    fn record_ledger_failure(&mut self, error: Failure, now: Duration) {
+    fn record_usage_ledger_failure(&mut self, error: Failure, now: Duration) {
         self.outage = Some((self.outage.as_ref().map_or(now, |(since, _)| *since), error));
     }
 
     /// Recounts the series of all tenants that have limits. Blocks the calling thread.
-    fn recount_tenants(&mut self, shard: &Shard, known: &Mutex<KnownSeries>, now_ms: i64, now: Duration) {
+    fn recount_series_per_tenant(
+        &mut self,
+        shard: &Shard,
+        known: &Mutex<KnownSeries>,
+        now_ms: i64,
+        now: Duration,
+    ) {
         let Self { tenants, limits, term, .. } = self;
         for tenant in shard.tenants() {
             tenants.entry(tenant).or_default();
         }
         tenants.retain(|tenant, _| limits.for_tenant(tenant.as_str()).has_series_limits());
 
-        // Read `next_ref` before recording the origins of admitted series, so that the origin of
-        // every series with a lower ref is known.
-        let next_ref = shard.next_ref();
-        tenants.iter().for_each(|(tenant, usage)| usage.record_admitted_series_origins(shard, tenant, known));
+        // Read `next_ref` before recording the origins (rule or scraper) of the series that the
+        // limiter has admitted, so that the origin of every series with a lower ref is known.
+        let next_ref = shard.next_series_ref();
+        tenants
+            .iter()
+            .for_each(|(tenant, usage)| usage.record_write_origins_of_admitted_series(shard, tenant, known));
         let (origins, empty_scrapes) = {
             let mut known = known.lock();
             known.empty_scrapes = known.empty_scrapes.split_off(&(now_ms - ACTIVE_MS));
@@ -88,21 +97,22 @@ impl ShardAccount {
             let limits = limits.for_tenant(tenant.as_str());
             usage.recount_series(&mut recount, tenant, limits);
             full_reserves.extend(
-                (usage.series_count_in_scope(&rules_scope) >= limits.reserve_size()).then(|| tenant.clone()),
+                (usage.series_count_in_scope(&rules_scope) >= limits.reserved_series_limit())
+                    .then(|| tenant.clone()),
             );
         }
 
-        // Forget the origins of series that are no longer in memory. A series created during the
-        // recount is still in `admitted`, from which its origin is restored.
+        // Forget the origins (rule or scraper) of series that are no longer in memory. A series
+        // created during the recount is still in `admitted`, from which its origin is restored.
         let mut known = known.lock();
-        known.origins.remove_origins(&recount.missing);
+        known.origins.remove_series_write_origins(&recount.missing);
         (known.term, known.inactive, known.full_reserves) = (*term, recount.inactive, full_reserves);
     }
 }
 
 impl Limiter {
     /// Recounts the shard's series if a recount is due or the term or the limits have changed.
-    async fn recount_if_due(
+    async fn recount_series_if_due(
         &self,
         mut account: OwnedMutexGuard<ShardAccount>,
         known: &Arc<Mutex<KnownSeries>>,
@@ -118,7 +128,7 @@ impl Limiter {
 
         if account.term < term {
             let saved_origins = self.load_series_origins(shard.id());
-            known.lock().origins.merge_origins(&saved_origins);
+            known.lock().origins.merge_series_write_origins(&saved_origins);
             *account = ShardAccount { term, saved_origins, ..ShardAccount::default() };
         }
 
@@ -128,7 +138,7 @@ impl Limiter {
         let led_shard_count = self.led_shards.lock().len() as u32;
         run_blocking(move || {
             (account.limits, account.reported_to) = (limits, None);
-            account.recount_tenants(&shard, &known, clock.now_ms(), now);
+            account.recount_series_per_tenant(&shard, &known, clock.now_ms(), now);
             let elapsed = clock.monotonic_time().saturating_sub(now);
             account.next_recount = now
                 + (elapsed * 100 * led_shard_count)
@@ -139,7 +149,7 @@ impl Limiter {
     }
 
     fn load_series_origins(&self, shard: ShardId) -> SeriesOrigins {
-        let record = upgrade_if_running(&self.replication)
+        let record = upgrade_weak_ref_if_running(&self.replication)
             .and_then(|node| node.coordinator().get(&SeriesOrigins::coordination_store_key(shard)));
         let origins = record.and_then(|record| record.as_deref().map(SeriesOrigins::decode).transpose());
         let log_failure = |error: &Failure| {
@@ -163,7 +173,7 @@ impl Limiter {
         };
 
         let write = (SeriesOrigins::coordination_store_key(shard), Some(origins.clone().encode()?));
-        let store = upgrade_if_running(&self.replication)?.coordinator();
+        let store = upgrade_weak_ref_if_running(&self.replication)?.coordinator();
         let timed_out = |_| Failure::unavailable("the coordination store does not respond", RETRY_AFTER);
         tokio::time::timeout(REQUEST_TIMEOUT, store.compare_and_set(Vec::new(), vec![write]))
             .await
@@ -181,8 +191,8 @@ impl Limiter {
         shard: &Arc<Shard>,
         term: u64,
     ) -> Result<(), Failure> {
-        let mut account = self.recount_if_due(account, known, shard, term).await?;
-        let ledger = upgrade_if_running(&self.replication)?.meta_leader();
+        let mut account = self.recount_series_if_due(account, known, shard, term).await?;
+        let ledger = upgrade_weak_ref_if_running(&self.replication)?.meta_leader();
         if ledger.is_some() && account.reported_to == ledger && account.outage.is_none() {
             return Ok(());
         }
@@ -191,9 +201,12 @@ impl Limiter {
             .tenants
             .iter()
             .map(|(tenant, usage)| (tenant.to_string(), usage.counts.clone().into_iter().collect()));
-        match self.send_to_ledger(Request::Report((shard.id().0, account.term), counts.collect())).await {
+        match self
+            .send_request_to_usage_ledger(Request::Report((shard.id().0, account.term), counts.collect()))
+            .await
+        {
             Ok(_) => (account.reported_to, account.outage) = (ledger, None),
-            Err(error) => account.record_ledger_failure(error, self.clock.monotonic_time()),
+            Err(error) => account.record_usage_ledger_failure(error, self.clock.monotonic_time()),
         }
         Ok(())
     }
@@ -209,7 +222,7 @@ impl Limiter {
         mut series: Vec<&Candidate>,
     ) -> Result<Vec<(usize, Scope, u64)>, Failure> {
         let account = Arc::clone(&led.account).lock_owned().await;
-        let mut account = self.recount_if_due(account, &led.known, shard, term).await?;
+        let mut account = self.recount_series_if_due(account, &led.known, shard, term).await?;
         // While this task waited for the lock, a series may have been stored, counted and removed
         // from `admitted`. Such a series must not be counted again.
         remove_already_counted_series(shard, tenant, &led.known, &mut series);
@@ -217,7 +230,7 @@ impl Limiter {
         let usage = account.tenants.entry(tenant.clone()).or_default();
         series.retain(|candidate| !usage.admitted.contains_key(&candidate.labels));
 
-        let (claims, units) = Claims::from_candidates(limits.for_tenant(tenant.as_str()), &series);
+        let (claims, units) = Claims::from_candidate_series(limits.for_tenant(tenant.as_str()), &series);
         if claims.scopes.is_empty() {
             return Ok(Vec::new());
         }
@@ -233,9 +246,9 @@ impl Limiter {
                 claims: claims.clone(),
                 counts,
             };
-            match self.send_to_ledger(Request::Reserve(request)).await {
+            match self.send_request_to_usage_ledger(Request::Reserve(request)).await {
                 Ok(response) => headroom = response,
-                Err(error) => account.record_ledger_failure(error, self.clock.monotonic_time()),
+                Err(error) => account.record_usage_ledger_failure(error, self.clock.monotonic_time()),
             }
         }
 
@@ -243,12 +256,15 @@ impl Limiter {
         let now = self.clock.monotonic_time();
         let usage = tenants.entry(tenant.clone()).or_default();
         if let Some((since, error)) = outage {
-            self.record_local_fallback(error);
-            headroom =
-                usage.fallback_headroom(&claims, self.shard_count()? as u64, now.saturating_sub(*since));
+            self.record_fallback_to_local_limits(error);
+            headroom = usage.series_headroom_during_ledger_outage(
+                &claims,
+                self.shard_count()? as u64,
+                now.saturating_sub(*since),
+            );
         }
 
-        let decision = claims.admit_within_headroom(&headroom);
+        let decision = claims.admit_series_within_headroom(&headroom);
         if let Some((since, error)) = outage
             && now.saturating_sub(*since) < FAILOVER_PERIOD
             && decision.exceeded_scopes.iter().any(Option::is_some)
@@ -259,7 +275,11 @@ impl Limiter {
             ));
         }
 
-        usage.record_admitted_counts(&claims, &decision.granted, outage.is_none().then_some(&headroom));
+        usage.record_admitted_series_counts(
+            &claims,
+            &decision.granted,
+            outage.is_none().then_some(&headroom),
+        );
         let mut exceeded = Vec::new();
         for (Candidate { position, labels, origin, reactivated: returning, .. }, unit) in
             series.into_iter().zip(units)
@@ -285,7 +305,7 @@ fn remove_already_counted_series(
     series: &mut Vec<&Candidate>,
 ) {
     let labels: Vec<_> = series.iter().map(|candidate| &candidate.labels).collect();
-    let mut refs = shard.lookup_refs(tenant, &labels).into_iter();
+    let mut refs = shard.lookup_series_refs(tenant, &labels).into_iter();
     let known = known.lock();
     series.retain(|_| refs.next().flatten().is_none_or(|reference| known.inactive.contains(reference)));
 }

@@ -64,7 +64,7 @@ impl Ledger {
         Self { term, started_at: now, ..Self::default() }
     }
 
-    fn check_shard_leader_term(&mut self, (shard, term): ShardTerm) -> Result<(), Failure> {
+    fn reject_stale_shard_leader_term(&mut self, (shard, term): ShardTerm) -> Result<(), Failure> {
         let latest_term = self.shard_terms.entry(shard).or_default();
         *latest_term = term.max(*latest_term);
         if term < *latest_term {
@@ -76,12 +76,12 @@ impl Ledger {
 
     /// Replaces the series counts of a shard for all tenants. Fails if the sender is no longer the
     /// shard's leader.
-    pub(super) fn replace_shard_counts(
+    pub(super) fn replace_shard_series_counts(
         &mut self,
         from: ShardTerm,
         counts: ShardCounts,
     ) -> Result<(), Failure> {
-        self.check_shard_leader_term(from)?;
+        self.reject_stale_shard_leader_term(from)?;
         self.tenants.values_mut().for_each(|account| drop(account.shards.remove(&from.0)));
         for (tenant, counts) in counts {
             self.tenants.entry(tenant).or_default().shards.insert(from.0, counts.into_iter().collect());
@@ -89,9 +89,9 @@ impl Ledger {
         Ok(())
     }
 
-    /// Reserves capacity for the requested series that fit within their limits. Returns the
-    /// remaining capacity that each requested limit had before the reservation.
-    pub(super) fn reserve_capacity(
+    /// Reserves capacity for the requested series that fit within the tenant's series limits.
+    /// Returns the remaining capacity that each requested limit had before the reservation.
+    pub(super) fn reserve_series_capacity(
         &mut self,
         reservation: &Reservation,
         shard_count: usize,
@@ -103,7 +103,7 @@ impl Ledger {
         if is_waiting_for_shards || !self.shard_terms.contains_key(&from.0) {
             return Err(Failure::unavailable("not all shards have reported their series yet", RETRY_AFTER));
         }
-        self.check_shard_leader_term(*from)?;
+        self.reject_stale_shard_leader_term(*from)?;
 
         let account = self.tenants.entry_ref(tenant.as_str()).or_default();
         let mut shard_counts = account.shards.remove(&from.0).unwrap_or_default();
@@ -116,7 +116,7 @@ impl Ledger {
         let headroom: Vec<u64> = claims.scopes.iter().zip(counts).map(scope_headroom).collect();
 
         for (((scope, _), count), granted) in
-            claims.scopes.iter().zip(counts).zip(claims.admit_within_headroom(&headroom).granted)
+            claims.scopes.iter().zip(counts).zip(claims.admit_series_within_headroom(&headroom).granted)
         {
             if *scope == Scope::CreatedToday {
                 account.created.series += granted;
@@ -133,7 +133,7 @@ impl Ledger {
 impl TenantAccount {
     /// Returns the usage of each configured limit. For the per-metric limit and for each category
     /// of reserved series, only the count that is closest to its limit is reported.
-    pub(super) fn limit_usage(&self, limits: &TenantLimits, now: Duration) -> Vec<LimitUsage> {
+    pub(super) fn usage_per_limit(&self, limits: &TenantLimits, now: Duration) -> Vec<LimitUsage> {
         let mut totals: HashMap<&Scope, u64> = HashMap::from([(&Scope::CreatedToday, self.created.series)]);
         self.shards.values().flatten().for_each(|(scope, count)| *totals.entry(scope).or_default() += count);
 
@@ -143,7 +143,7 @@ impl TenantAccount {
                 (
                     (u128::from(*count) << 64).checked_div(u128::from(*limit)),
                     scope.metric_name(),
-                    scope.is_daily(),
+                    scope.is_daily_series_limit(),
                 )
             });
             fullest.map(|(scope, _, limit)| (scope.clone(), limit))
@@ -201,10 +201,10 @@ mod tests {
     ) -> Option<u64> {
         let claims = Claims { scopes: vec![(Scope::All, 100)], units: vec![vec![0]; wanted] };
         let request = Reservation { from, tenant: "a".into(), claims, counts: vec![count] };
-        ledger.reserve_capacity(&request, 2, now).ok().map(|headroom| headroom[0])
+        ledger.reserve_series_capacity(&request, 2, now).ok().map(|headroom| headroom[0])
     }
 
-    fn shard_counts(series: u64) -> ShardCounts {
+    fn build_shard_series_counts(series: u64) -> ShardCounts {
         vec![("a".into(), vec![(Scope::All, series)])]
     }
 
@@ -212,14 +212,14 @@ mod tests {
     fn one_shard_may_use_all_headroom_and_a_new_leader_releases_unused_reservations() {
         let mut ledger = Ledger::default();
         let now = Duration::ZERO;
-        ledger.replace_shard_counts((1, 1), Vec::new()).unwrap();
-        ledger.replace_shard_counts((2, 1), shard_counts(10)).unwrap();
+        ledger.replace_shard_series_counts((1, 1), Vec::new()).unwrap();
+        ledger.replace_shard_series_counts((2, 1), build_shard_series_counts(10)).unwrap();
 
         assert_eq!(reserve_series(&mut ledger, (1, 1), 0, 500, now), Some(90));
         assert_eq!(reserve_series(&mut ledger, (2, 1), 10, 1, now), Some(0));
 
-        ledger.replace_shard_counts((1, 2), shard_counts(60)).unwrap();
-        assert!(ledger.replace_shard_counts((1, 1), shard_counts(0)).is_err());
+        ledger.replace_shard_series_counts((1, 2), build_shard_series_counts(60)).unwrap();
+        assert!(ledger.replace_shard_series_counts((1, 1), build_shard_series_counts(0)).is_err());
         assert_eq!(reserve_series(&mut ledger, (1, 1), 0, 1, now), None);
         assert_eq!(reserve_series(&mut ledger, (2, 1), 10, 1, now), Some(30));
     }
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn new_ledger_waits_for_all_shards_until_timeout() {
         let mut ledger = Ledger::default();
-        ledger.replace_shard_counts((1, 1), shard_counts(5)).unwrap();
+        ledger.replace_shard_series_counts((1, 1), build_shard_series_counts(5)).unwrap();
         assert_eq!(reserve_series(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT / 2), None);
         assert_eq!(reserve_series(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT), Some(95));
     }

@@ -15,8 +15,11 @@ pub(super) struct UsageCollector(pub(super) Weak<Limiter>);
 
 impl Collector for UsageCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        let usage =
-            self.0.upgrade().and_then(|limiter| limiter.collect_limit_usage(None).ok()).unwrap_or_default();
+        let usage = self
+            .0
+            .upgrade()
+            .and_then(|limiter| limiter.collect_tenant_limit_usage(None).ok())
+            .unwrap_or_default();
         let families = [
             ("isobar_tenant_limit_usage", "A tenant's usage of a limit in the whole cluster"),
             ("isobar_tenant_limit", "A limit of a tenant"),

@@ -24,7 +24,7 @@ impl SeriesOrigins {
         format!("limits/origins/{}", shard.0).into_bytes()
     }
 
-    pub(super) fn origin_of_series(&self, series_ref: u64) -> WriteOrigin {
+    pub(super) fn write_origin_of_series(&self, series_ref: u64) -> WriteOrigin {
         if self.rules.contains(series_ref) {
             WriteOrigin::Rule
         } else if self.scrapes.contains(series_ref) {
@@ -46,12 +46,12 @@ impl SeriesOrigins {
         }
     }
 
-    pub(super) fn merge_origins(&mut self, other: &Self) {
+    pub(super) fn merge_series_write_origins(&mut self, other: &Self) {
         self.rules |= &other.rules;
         self.scrapes |= &other.scrapes;
     }
 
-    pub(super) fn remove_origins(&mut self, other: &Self) {
+    pub(super) fn remove_series_write_origins(&mut self, other: &Self) {
         self.rules -= &other.rules;
         self.scrapes -= &other.scrapes;
     }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encoded_origins_are_compact_and_keep_latest_origin_per_series() {
+    fn encoded_write_origins_are_compact_and_keep_latest_per_series() {
         let mut origins = SeriesOrigins::default();
         (1..100_000).for_each(|reference| origins.set_series_origin(reference, WriteOrigin::Rule));
         origins.set_series_origin(2, WriteOrigin::Scrape);
@@ -89,7 +89,7 @@ mod tests {
         assert!(record.len() < 200, "{} bytes", record.len());
         let restored = SeriesOrigins::decode(&record).unwrap();
         let expected = [WriteOrigin::Rule, WriteOrigin::Scrape, WriteOrigin::External];
-        assert_eq!([1, 2, 3].map(|reference| restored.origin_of_series(reference)), expected);
+        assert_eq!([1, 2, 3].map(|reference| restored.write_origin_of_series(reference)), expected);
         assert!(SeriesOrigins::decode(&record[..20]).is_err());
     }
 }

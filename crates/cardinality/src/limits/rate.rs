@@ -9,7 +9,7 @@ use model::seam::{BoxFuture, SampleSink, WriteBatch, WriteReport};
 use serde::{Deserialize, Serialize};
 
 use super::{Limiter, Request};
-use crate::upgrade_if_running;
+use crate::upgrade_weak_ref_if_running;
 
 /// The default burst size, as the number of seconds' worth of samples at the rate limit.
 const BURST_SECONDS: u64 = 10;
@@ -75,11 +75,12 @@ impl Limiter {
 
         let burst = if burst == 0 { rate.saturating_mul(BURST_SECONDS) } else { burst };
         let claim = SampleClaim { samples: samples as f64, per_second: rate as f64, burst: burst as f64 };
-        let wait = match self.send_to_ledger(Request::Samples(tenant.to_owned(), claim)).await {
+        let wait = match self.send_request_to_usage_ledger(Request::Samples(tenant.to_owned(), claim)).await {
             Ok(wait) => wait.first().copied(),
             Err(error) => {
-                self.record_local_fallback(&error);
-                let nodes = upgrade_if_running(&self.replication)?.member_names().len().max(1) as f64;
+                self.record_fallback_to_local_limits(&error);
+                let nodes =
+                    upgrade_weak_ref_if_running(&self.replication)?.member_names().len().max(1) as f64;
                 let share = SampleClaim { samples: claim.samples * nodes, ..claim };
                 self.local_buckets
                     .lock()

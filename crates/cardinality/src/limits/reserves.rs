@@ -30,8 +30,9 @@ pub(super) fn per_metric_cap_key(labels: &Labels) -> String {
     }
 }
 
-/// A category of reserved series. Each has separate capacity, so that runaway growth in one does
-/// not affect the others.
+/// A category of the series that alerting depends on, which have reserved capacity outside the
+/// tenant's limits. Each category has separate capacity, so that runaway growth in one does not
+/// affect the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Reserve {
     /// The output of recording rules, SLOs and aggregations.
@@ -50,7 +51,7 @@ impl Reserve {
 
     /// Returns the category of reserved capacity that a series counts against, or `None` if it
     /// counts against the tenant's limits.
-    pub(super) fn for_series(origin: WriteOrigin, metric: &str) -> Option<Self> {
+    pub(super) fn category_for_series(origin: WriteOrigin, metric: &str) -> Option<Self> {
         match origin {
             WriteOrigin::Rule if ALERT_STATE_NAMES.contains(&metric) => Some(Self::Alerts),
             WriteOrigin::Rule => Some(Self::Rules),
@@ -69,7 +70,8 @@ impl Reserve {
     }
 }
 
-/// The subset of the reserved series of one category that one limit counts.
+/// The series that one limit on reserved capacity counts: those of one category (such as rule
+/// output), either of one metric or of all, and either active or created today.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ReserveScope {
     pub(super) reserve: Reserve,
@@ -83,7 +85,7 @@ pub(super) struct ReserveScope {
 impl ReserveScope {
     /// Returns the four limit scopes that a series of `metric` in `reserve` counts against: per
     /// metric and in total, each for active series and for series created today.
-    pub(super) fn all_for_metric(reserve: Reserve, metric: &str) -> [Self; 4] {
+    pub(super) fn limit_scopes_for_metric(reserve: Reserve, metric: &str) -> [Self; 4] {
         [(metric, false), ("", false), (metric, true), ("", true)].map(|(metric, is_daily)| Self {
             reserve,
             metric: metric.to_owned(),
@@ -95,9 +97,9 @@ impl ReserveScope {
     /// half of the reserved capacity, so that a runaway rule cannot starve the others.
     pub(super) fn series_limit(&self, limits: &TenantLimits) -> u64 {
         let reserve_limit = match limits.max_new_series_per_day {
-            _ if !self.is_daily => limits.reserve_size(),
+            _ if !self.is_daily => limits.reserved_series_limit(),
             0 => 0,
-            per_day => per_day.max(limits.reserve_size()),
+            per_day => per_day.max(limits.reserved_series_limit()),
         };
         if self.metric.is_empty() { reserve_limit } else { reserve_limit.div_ceil(2) }
     }
@@ -116,16 +118,16 @@ pub(super) struct PressureAllowance {
 }
 
 impl PressureAllowance {
-    pub(super) fn renew_if_due(&mut self, now: Duration) {
+    pub(super) fn reset_allowance_if_due(&mut self, now: Duration) {
         if now.saturating_sub(self.started_at) >= RENEWAL_INTERVAL {
             *self = Self { started_at: now, ..Self::default() };
         }
     }
 
-    /// Admits a reserved series under memory pressure if the allowance is not used up, and returns
-    /// whether it did. One tenant gets half of a category's allowance, and one of its metrics a
-    /// quarter.
-    pub(super) fn try_admit(
+    /// Admits a series with reserved capacity under memory pressure, unless the quota for such
+    /// series is used up, and returns whether it did. One tenant gets half of the quota of each
+    /// [`Reserve`], and one of its metrics a quarter.
+    pub(super) fn try_admit_reserved_series(
         &mut self,
         memory_limit: u64,
         tenant: &TenantId,
@@ -161,7 +163,7 @@ mod tests {
     fn reserved_category_is_chosen_by_write_origin_then_exact_metric_name() {
         let reserves_for = |origin| {
             ["ALERTS", "up", "scrape_pages_total", "ALERTS_total"]
-                .map(|name| Reserve::for_series(origin, name))
+                .map(|name| Reserve::category_for_series(origin, name))
         };
         let rules = Some(Reserve::Rules);
         let senders = Some(Reserve::Senders);
@@ -177,7 +179,9 @@ mod tests {
             let tenant = TenantId::new(tenant).unwrap();
             let labels =
                 |id: u32| Labels::empty().with_label("__name__", metric).with_label("id", &id.to_string());
-            (0..count).filter(|id| allowance.try_admit(0, &tenant, reserve, &labels(*id))).count()
+            (0..count)
+                .filter(|id| allowance.try_admit_reserved_series(0, &tenant, reserve, &labels(*id)))
+                .count()
         };
 
         assert_eq!(count_admitted("a", Reserve::Rules, "runaway", 6000), 5000);
@@ -191,7 +195,7 @@ mod tests {
         assert_eq!(count_admitted("a", Reserve::Alerts, "ALERTS", 10), 10);
         assert_eq!(count_admitted("b", Reserve::Rules, "third", 10), 10);
 
-        allowance.renew_if_due(RENEWAL_INTERVAL);
+        allowance.reset_allowance_if_due(RENEWAL_INTERVAL);
         assert!(allowance.counts.is_empty());
     }
 }

@@ -8,7 +8,7 @@ use model::{Failure, TenantId, TenantLimits};
 use replication::coordination::Responder;
 
 use super::{Limiter, REQUEST_TIMEOUT};
-use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_if_running};
+use crate::{RETRY_AFTER, decode_json_message, encode_json_message, upgrade_weak_ref_if_running};
 
 pub(super) const TOPIC: &str = "limit-usage";
 
@@ -23,7 +23,7 @@ impl Limiter {
 
     /// Requests the cluster-wide limit usage of `tenant` from the meta group's leader.
     pub async fn fetch_tenant_usage(&self, tenant: &TenantId) -> Result<Vec<LimitUsage>, Failure> {
-        let replication = upgrade_if_running(&self.replication)?;
+        let replication = upgrade_weak_ref_if_running(&self.replication)?;
         let (node, _) = replication
             .meta_leader()
             .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY_AFTER))?;
@@ -32,7 +32,7 @@ impl Limiter {
         let timed_out = |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
         let response = tokio::time::timeout(
             REQUEST_TIMEOUT,
-            store.request_node(node, TOPIC, encode_json_message(&tenant.as_str())?),
+            store.send_request_to_node(node, TOPIC, encode_json_message(&tenant.as_str())?),
         );
         let usage: Vec<WireUsage> = decode_json_message(&response.await.map_err(timed_out)??)?;
         Ok(usage
@@ -48,7 +48,8 @@ impl Responder for UsageResponder {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let tenant: String = decode_json_message(&request)?;
-            let usage = upgrade_if_running(&self.0)?.collect_limit_usage(Some(&tenant))?.into_iter();
+            let usage =
+                upgrade_weak_ref_if_running(&self.0)?.collect_tenant_limit_usage(Some(&tenant))?.into_iter();
             let usage: Vec<WireUsage> =
                 usage.map(|(_, entry)| (entry.key, entry.scope, entry.used, entry.limit)).collect();
             encode_json_message(&usage)

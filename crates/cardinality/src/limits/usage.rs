@@ -14,7 +14,7 @@ use storage::Shard;
 use storage::head::DAY_MS;
 
 use super::candidates::{KnownSeries, ReactivatedSeries};
-use super::claims::{Claims, Scope, scopes_for_series};
+use super::claims::{Claims, Scope, limit_scopes_for_series};
 use super::origins::SeriesOrigins;
 use super::reserves::{ALERT_NAME, Reserve};
 
@@ -43,10 +43,11 @@ pub(super) struct Recount<'a> {
     /// Series with this ref or a higher one were created after the recount began.
     pub(super) next_ref: u64,
     pub(super) origins: SeriesOrigins,
-    /// The timestamps of recent scrapes that delivered no more than their report series. See
+    /// The timestamps of recent scrapes that yielded only report series such as `up`. See
     /// [`KnownSeries::empty_scrapes`].
     pub(super) empty_scrapes: BTreeSet<i64>,
-    /// The recorded write origins of the series that the recount has not found in memory so far.
+    /// The recorded write origins (rule, scrape or external) of the series that the recount of
+    /// active series has not yet found in memory.
     pub(super) missing: SeriesOrigins,
     /// The series that were found inactive and therefore not counted.
     pub(super) inactive: RoaringTreemap,
@@ -54,8 +55,9 @@ pub(super) struct Recount<'a> {
 
 #[derive(Debug, Default)]
 pub(super) struct TenantUsage {
-    /// The number of active and admitted series under each limit. The daily limits of reserved
-    /// series count the series that this leader created on `day`.
+    /// The number of active and newly admitted series that count against each series limit. For the
+    /// daily limits of reserved series, it is the number of series that this shard leader created
+    /// on `day`.
     pub(super) counts: HashMap<Scope, u64>,
     day: Option<i64>,
     pub(super) admitted: HashMap<Labels, AdmittedSeries>,
@@ -67,13 +69,13 @@ pub(super) struct TenantUsage {
 impl TenantUsage {
     /// Records the write origin (rule, scrape or external) of each admitted series that has been
     /// stored.
-    pub(super) fn record_admitted_series_origins(
+    pub(super) fn record_write_origins_of_admitted_series(
         &self,
         shard: &Shard,
         tenant: &TenantId,
         known: &Mutex<KnownSeries>,
     ) {
-        let refs = shard.lookup_refs(tenant, &self.admitted.keys().collect::<Vec<_>>());
+        let refs = shard.lookup_series_refs(tenant, &self.admitted.keys().collect::<Vec<_>>());
         let mut known = known.lock();
         for (admitted, reference) in self.admitted.values().zip(refs) {
             if let Some(reference) = reference {
@@ -104,7 +106,7 @@ impl TenantUsage {
             &names,
             &was_failed_scrape,
             &mut |reference, labels| {
-                let origin = origins.origin_of_series(reference);
+                let origin = origins.write_origin_of_series(reference);
                 if origin != WriteOrigin::External {
                     missing.set_series_origin(reference, WriteOrigin::External);
                 }
@@ -122,11 +124,14 @@ impl TenantUsage {
 
         let today = recount.now_ms.div_euclid(DAY_MS);
         let is_same_day = self.day.replace(today).is_none_or(|day| day == today);
-        self.counts.retain(|scope, _| is_same_day && scope.is_daily());
+        self.counts.retain(|scope, _| is_same_day && scope.is_daily_series_limit());
         for ((labels, origin), count) in &group_counts {
-            let scopes =
-                scopes_for_series(limits, labels, Reserve::for_series(*origin, labels.metric_name()));
-            for (scope, _) in scopes.into_iter().filter(|(scope, _)| !scope.is_daily()) {
+            let scopes = limit_scopes_for_series(
+                limits,
+                labels,
+                Reserve::category_for_series(*origin, labels.metric_name()),
+            );
+            for (scope, _) in scopes.into_iter().filter(|(scope, _)| !scope.is_daily_series_limit()) {
                 *self.counts.entry(scope).or_default() += count;
             }
         }
@@ -139,7 +144,8 @@ impl TenantUsage {
     fn retain_in_flight_series(&mut self, recount: &Recount<'_>, tenant: &TenantId) {
         let Recount { shard, now_ms, now, next_ref, inactive, .. } = recount;
         let admitted: Vec<_> = std::mem::take(&mut self.admitted).into_iter().collect();
-        let refs = shard.lookup_refs(tenant, &admitted.iter().map(|(labels, _)| labels).collect::<Vec<_>>());
+        let refs =
+            shard.lookup_series_refs(tenant, &admitted.iter().map(|(labels, _)| labels).collect::<Vec<_>>());
         let has_ended_again = |previous: ReactivatedSeries| {
             let state =
                 shard.inactive_series(tenant, &[previous.series_ref], now_ms - ACTIVE_MS).pop().flatten();
@@ -165,20 +171,26 @@ impl TenantUsage {
         self.counts.get(scope).copied().unwrap_or(0)
     }
 
-    fn last_known_headroom(&self, (scope, limit): &(Scope, u64)) -> (u64, u64) {
+    fn last_known_series_headroom(&self, (scope, limit): &(Scope, u64)) -> (u64, u64) {
         self.headroom
             .get(scope)
             .copied()
             .unwrap_or((limit.saturating_sub(self.series_count_in_scope(scope)), 0))
     }
 
-    /// Returns the remaining capacity under each claimed limit while the usage ledger is
-    /// unavailable: this shard's equal share of the last known capacity, which is capped to
-    /// `limit / TOLERANCE_DIVISOR` during a failover. Reserved series get their full share
-    /// immediately, since alerts must not wait for the failover.
-    pub(super) fn fallback_headroom(&self, claims: &Claims, shard_count: u64, outage: Duration) -> Vec<u64> {
+    /// Returns how many more series may be admitted under each limit in `claims` while the
+    /// cluster-wide usage ledger is unavailable: this shard's equal share of the last known
+    /// remaining capacity. During a failover of the ledger, that capacity is capped to
+    /// `limit / TOLERANCE_DIVISOR`. Reserved series get their full share immediately, since alerts
+    /// must not wait for the failover.
+    pub(super) fn series_headroom_during_ledger_outage(
+        &self,
+        claims: &Claims,
+        shard_count: u64,
+        outage: Duration,
+    ) -> Vec<u64> {
         let scope_headroom = |scope: &(Scope, u64)| {
-            let (remaining, admitted_locally) = self.last_known_headroom(scope);
+            let (remaining, admitted_locally) = self.last_known_series_headroom(scope);
             let is_capped = outage < FAILOVER_PERIOD && !matches!(scope.0, Scope::Reserve(_));
             let remaining = if is_capped { remaining.min(scope.1 / TOLERANCE_DIVISOR) } else { remaining };
             (remaining / shard_count).saturating_sub(admitted_locally)
@@ -186,17 +198,17 @@ impl TenantUsage {
         claims.scopes.iter().map(scope_headroom).collect()
     }
 
-    /// Adds the number of series `granted` under each claimed limit to the counts.
-    /// `ledger_headroom` is the remaining capacity that the usage ledger reported, or `None` if the
-    /// series were admitted without the ledger.
-    pub(super) fn record_admitted_counts(
+    /// Adds the number of series `granted` under each series limit in `claims` to the tenant's
+    /// series counts. `ledger_headroom` is the remaining capacity that the cluster-wide usage
+    /// ledger reported, or `None` if the series were admitted without the ledger.
+    pub(super) fn record_admitted_series_counts(
         &mut self,
         claims: &Claims,
         granted: &[u64],
         ledger_headroom: Option<&[u64]>,
     ) {
         for (index, (scope, granted)) in claims.scopes.iter().zip(granted).enumerate() {
-            let (remaining, admitted_locally) = self.last_known_headroom(scope);
+            let (remaining, admitted_locally) = self.last_known_series_headroom(scope);
             self.headroom.insert(
                 scope.0.clone(),
                 ledger_headroom.map_or((remaining, admitted_locally + granted), |ledger_headroom| {
@@ -219,11 +231,11 @@ mod tests {
         let claims = Claims { scopes: vec![(Scope::All, 100_000)], units: Vec::new() };
         let mut usage = TenantUsage::default();
 
-        usage.record_admitted_counts(&claims, &[1000], Some(&[9000]));
-        assert_eq!(usage.fallback_headroom(&claims, 8, Duration::ZERO), [50]);
-        usage.record_admitted_counts(&claims, &[50], None);
-        assert_eq!(usage.fallback_headroom(&claims, 8, FAILOVER_PERIOD / 2), [0]);
-        assert_eq!(usage.fallback_headroom(&claims, 8, FAILOVER_PERIOD), [950]);
+        usage.record_admitted_series_counts(&claims, &[1000], Some(&[9000]));
+        assert_eq!(usage.series_headroom_during_ledger_outage(&claims, 8, Duration::ZERO), [50]);
+        usage.record_admitted_series_counts(&claims, &[50], None);
+        assert_eq!(usage.series_headroom_during_ledger_outage(&claims, 8, FAILOVER_PERIOD / 2), [0]);
+        assert_eq!(usage.series_headroom_during_ledger_outage(&claims, 8, FAILOVER_PERIOD), [950]);
         assert_eq!(usage.series_count_in_scope(&Scope::All), 1050);
     }
 }

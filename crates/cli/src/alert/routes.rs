@@ -55,7 +55,7 @@ pub(super) async fn run_routes_command(
         RoutesSubcommand::Show => {
             out.push_str("Routing tree:\n.\n");
             write_route_tree(out, "", true, &config.route, &|route| {
-                (describe_route(route, true, true), route.routes.iter().collect())
+                (format_alert_route(route, true, true), route.routes.iter().collect())
             });
             out.push('\n');
             Ok(())
@@ -69,7 +69,7 @@ pub(super) async fn run_routes_command(
                 out.push_str("Matching routes:\n.\n");
                 write_route_tree(out, "", true, &config.route, &|route| {
                     let children = matching_child_routes(route, &labels);
-                    (describe_route(route, false, children.is_empty()), children)
+                    (format_alert_route(route, false, children.is_empty()), children)
                 });
                 out.push_str("\n\n");
             }
@@ -101,7 +101,7 @@ fn matching_child_routes<'r>(route: &'r Route, labels: &Labels) -> Vec<&'r Route
     children
 }
 
-fn describe_route(route: &Route, show_continue: bool, show_receiver: bool) -> String {
+fn format_alert_route(route: &Route, show_continue: bool, show_receiver: bool) -> String {
     let mut text = if route.matchers.is_empty() {
         "default-route".into()
     } else {

@@ -303,8 +303,8 @@ fn parse_api_matcher(text: &str) -> Result<Value, String> {
     Ok(json!({
         "name": matcher.name(),
         "value": matcher.value(),
-        "isEqual": matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex),
-        "isRegex": matches!(matcher.op(), MatchOp::Regex | MatchOp::NotRegex),
+        "isEqual": matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex),
+        "isRegex": matches!(matcher.match_op(), MatchOp::Regex | MatchOp::NotRegex),
     }))
 }
 

@@ -118,7 +118,7 @@ fn render_template(
         since: now,
         previous_message_id: "",
     };
-    templates.render_with_webhook_payload(text, kind == TemplateKind::Html, &template_data, data)
+    templates.render_template_with_webhook_payload(text, kind == TemplateKind::Html, &template_data, data)
 }
 
 #[cfg(test)]

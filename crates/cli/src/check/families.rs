@@ -86,7 +86,7 @@ fn add_exposition_entry(families: &mut BTreeMap<String, Family>, entry: &Entry<'
 
             let count = family
                 .label_set_counts
-                .entry(labels.filter_by_name(|name| name != METRIC_NAME && name != boundary_label))
+                .entry(labels.filter_labels_by_name(|name| name != METRIC_NAME && name != boundary_label))
                 .or_default();
             *count = if boundary_label.is_empty() { *count + 1 } else { 1 };
             family.sample_count += 1;

@@ -131,7 +131,7 @@ pub(super) async fn rebalance_replicas(server: &ServerFlags, dry_run: bool) -> R
         let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
         let moving: Vec<String> = moving_shards(&status);
         if json_array_field(&response, "moves").is_empty() && moving.is_empty() {
-            return match find_disk_space_note(&status) {
+            return match find_disk_space_warning(&status) {
                 Some(note) => Err(note.to_owned()),
                 None => Ok("load is balanced\n".to_owned()),
             };
@@ -141,7 +141,7 @@ pub(super) async fn rebalance_replicas(server: &ServerFlags, dry_run: bool) -> R
 }
 
 /// Returns the note in the cluster status about shards that are waiting for disk space, if any.
-fn find_disk_space_note(status: &Value) -> Option<&str> {
+fn find_disk_space_warning(status: &Value) -> Option<&str> {
     json_array_field(status, "notes")
         .iter()
         .filter_map(Value::as_str)
@@ -235,7 +235,7 @@ async fn wait_for_moves(
                     return Ok(());
                 }
 
-                if let Some(note) = find_disk_space_note(&status).filter(|note| *note != last_note) {
+                if let Some(note) = find_disk_space_warning(&status).filter(|note| *note != last_note) {
                     print_progress(&format!("{note}\n"));
                     last_note = note.to_owned();
                 }

@@ -54,7 +54,7 @@ pub(super) async fn create_secret(options: &SecretOptions) -> anyhow::Result<Str
 
     let client = ApiClient::from_environment(kubeconfig.as_deref())?;
     let path = format!("/api/v1/namespaces/{}/secrets", percent_encode(namespace));
-    if client.create_object(&path, &secret).await? {
+    if client.create_kubernetes_object(&path, &secret).await? {
         return Ok(format!("created Secret {namespace}/{name}\n"));
     }
 

@@ -93,7 +93,7 @@ impl<W: Write> DumpWriter<W> {
                 }
                 let seconds = timestamp / 1000;
                 let ms = timestamp % 1000;
-                let extra_digit = truncation_guard_digit(timestamp);
+                let extra_digit = digit_against_timestamp_truncation(timestamp);
                 writeln!(self.out, "{series} {} {seconds}.{ms:03}{extra_digit}", format_float(value))?;
                 self.samples += 1;
             }
@@ -124,7 +124,7 @@ impl<W: Write> DumpWriter<W> {
 
 /// Returns an extra digit to append to a timestamp in seconds, if one is needed. promtool
 /// multiplies by 1000 and truncates, so it would read 1.001 as 1000 ms.
-fn truncation_guard_digit(timestamp: i64) -> &'static str {
+fn digit_against_timestamp_truncation(timestamp: i64) -> &'static str {
     if (timestamp as f64 / 1000.0 * 1000.0) as i64 == timestamp { "" } else { "1" }
 }
 
@@ -140,7 +140,7 @@ mod tests {
                     "{}.{:03}{}",
                     timestamp / 1000,
                     timestamp % 1000,
-                    truncation_guard_digit(timestamp)
+                    digit_against_timestamp_truncation(timestamp)
                 );
                 let read = text.parse::<f64>().unwrap() * 1000.0;
                 assert_eq!((read as i64, read.round() as i64), (timestamp, timestamp), "{text}");

@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct Form(pub(super) String);
 
 impl Form {
-    pub(crate) fn add_param(&mut self, name: &str, value: &str) {
+    pub(crate) fn append_form_parameter(&mut self, name: &str, value: &str) {
         if !self.0.is_empty() {
             self.0.push('&');
         }

@@ -73,7 +73,7 @@ pub(super) struct Compare {
     #[arg(long = "ignore-label", value_name = "NAME[=VALUE]")]
     ignored: Vec<IgnoredLabel>,
     /// Value of a dashboard variable, or All; may be repeated.
-    #[arg(long = "var", value_name = "NAME=VALUE", value_parser = parse_variable_flag)]
+    #[arg(long = "var", value_name = "NAME=VALUE", value_parser = parse_dashboard_variable_flag)]
     variables: Vec<(String, String)>,
     /// Header to send to both servers; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
@@ -119,7 +119,7 @@ fn parse_tolerance_flag(text: &str) -> Result<f64, String> {
     value.ok_or_else(|| "must be a number that is not negative".to_owned())
 }
 
-fn parse_variable_flag(text: &str) -> Result<(String, String), String> {
+fn parse_dashboard_variable_flag(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("must be of the form name=value")?;
     Ok((name.to_owned(), value.to_owned()))
 }
@@ -155,10 +155,10 @@ pub(super) fn run_compare_command(command: &Compare, http_config: Option<&Path>,
 }
 
 async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bool) -> Result<(), String> {
-    let grid = command.evaluation_grid(SystemClock::new().now_ms())?;
+    let grid = command.range_query_eval_times(SystemClock::new().now_ms())?;
     let mut inputs = Vec::new();
     for file in &command.files {
-        let expressions = inputs::read_expressions(file, &command.variables, grid);
+        let expressions = inputs::read_rule_or_dashboard_expressions(file, &command.variables, grid);
         inputs.extend(expressions.map_err(|error| format!("{}: {error}", file.display()))?);
     }
 
@@ -171,7 +171,7 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
     for input in &inputs {
         match &input.expr {
             Err(reason) => {
-                report.record_outcome(
+                report.record_comparison_outcome(
                     ComparisonKind::Expression,
                     &input.origin,
                     &input.text,
@@ -181,7 +181,7 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
             Ok(expr) => {
                 let text = expr.to_string();
                 if compared_expressions.insert(text.clone()) {
-                    report.record_outcome(
+                    report.record_comparison_outcome(
                         ComparisonKind::Expression,
                         &input.origin,
                         &text,
@@ -208,15 +208,15 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
                 Ok(expr) => servers.compare_expression(&expr, history_grid).await,
                 Err(reason) => Outcome::Skipped(reason),
             };
-            report.record_outcome(ComparisonKind::History, origin, &text, outcome)?;
+            report.record_comparison_outcome(ComparisonKind::History, origin, &text, outcome)?;
         }
     }
 
-    report.print_totals_and_check()
+    report.print_totals_and_require_agreement()
 }
 
 impl Compare {
-    fn evaluation_grid(&self, now: i64) -> Result<EvalGrid, String> {
+    fn range_query_eval_times(&self, now: i64) -> Result<EvalGrid, String> {
         // The default end time lies in the past, because the newest samples may still be in transit
         // through remote write.
         let end = self.end.unwrap_or((now - 60_000 - self.time_tolerance) / 1000 * 1000);
@@ -259,10 +259,10 @@ impl ComparedServer {
         });
 
         let mut form = Form::default();
-        form.add_param("query", &expr.to_string());
-        form.add_param("start", &format_ms_as_seconds(grid.start + shift));
-        form.add_param("end", &format_ms_as_seconds(grid.end + shift));
-        form.add_param("step", &format_ms_as_seconds(grid.step));
+        form.append_form_parameter("query", &expr.to_string());
+        form.append_form_parameter("start", &format_ms_as_seconds(grid.start + shift));
+        form.append_form_parameter("end", &format_ms_as_seconds(grid.end + shift));
+        form.append_form_parameter("step", &format_ms_as_seconds(grid.step));
 
         let response = self.client.call_api(Method::POST, "query_range", &form).await;
         let results = response.and_then(|response| {
@@ -322,7 +322,7 @@ impl ServerPair {
             side.query_range(&probe, EvalGrid { start: 0, end: 0, step: 1000 }, 0, &[])
                 .await
                 .map_err(|error| error.message)?;
-            let selected = side.matchers.iter().filter(|matcher| matcher.op() == MatchOp::Equal);
+            let selected = side.matchers.iter().filter(|matcher| matcher.match_op() == MatchOp::Equal);
             ignored.extend(selected.map(|matcher| IgnoredLabel::with_value(matcher.name(), matcher.value())));
         }
 
@@ -330,7 +330,7 @@ impl ServerPair {
         Ok(Self { old, new, ignored, tolerance, time_tolerance: command.time_tolerance })
     }
 
-    async fn query_both_servers(
+    async fn query_old_and_new_servers(
         &self,
         expr: &Expr,
         grid: EvalGrid,
@@ -352,7 +352,7 @@ impl ServerPair {
 
     async fn compare_expression(&self, expr: &Expr, grid: EvalGrid) -> Outcome {
         let compared = async {
-            let (mut old, mut new) = self.query_both_servers(expr, grid, 0).await?;
+            let (mut old, mut new) = self.query_old_and_new_servers(expr, grid, 0).await?;
             if old.is_empty() && new.is_empty() {
                 return Ok(Outcome::Empty);
             }
@@ -360,9 +360,9 @@ impl ServerPair {
             let mut differences = results::find_differences(&old, &new, self.tolerance);
             if !differences.is_empty() && self.time_tolerance > 0 {
                 for shift in [-self.time_tolerance, self.time_tolerance] {
-                    let (near_old, near_new) = self.query_both_servers(expr, grid, shift).await?;
-                    old.add_nearby_points(near_old);
-                    new.add_nearby_points(near_new);
+                    let (near_old, near_new) = self.query_old_and_new_servers(expr, grid, shift).await?;
+                    old.add_time_shifted_points(near_old);
+                    new.add_time_shifted_points(near_new);
                 }
                 differences = results::find_differences(&old, &new, self.tolerance);
             }

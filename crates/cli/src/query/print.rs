@@ -104,7 +104,7 @@ fn format_labels<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> Strin
     formatted.join(", ")
 }
 
-fn format_metric(value: &Value) -> String {
+fn format_metric_name_and_labels(value: &Value) -> String {
     let pairs = parse_label_pairs(value);
     let name = pairs.iter().find(|(name, _)| name == "__name__").map_or("", |(_, value)| value);
     let labels = format_labels(pairs.iter().filter(|(name, _)| name != "__name__"));
@@ -120,13 +120,17 @@ fn format_vector_sample(sample: &Value) -> String {
         Some(pair) => format_histogram_point(pair),
         None => format_float_point(&sample["value"]),
     };
-    format!("{} => {point}", format_metric(&sample["metric"]))
+    format!("{} => {point}", format_metric_name_and_labels(&sample["metric"]))
 }
 
 fn format_matrix_series(series: &Value) -> String {
     let floats = json_array_or_empty(&series["values"]).iter().map(format_float_point);
     let histograms = json_array_or_empty(&series["histograms"]).iter().map(format_histogram_point);
-    format!("{} =>\n{}", format_metric(&series["metric"]), join_lines(floats.chain(histograms)))
+    format!(
+        "{} =>\n{}",
+        format_metric_name_and_labels(&series["metric"]),
+        join_lines(floats.chain(histograms))
+    )
 }
 
 fn format_float_point(pair: &Value) -> String {

@@ -73,7 +73,7 @@ async fn analyze_cardinality(command: AnalyzeCommand) -> Result<(), String> {
         ("sort", Some(sort)),
         ("limit", Some(limit.to_string())),
     ] {
-        form.add_param(name, &value.unwrap_or_default());
+        form.append_form_parameter(name, &value.unwrap_or_default());
     }
 
     let response =

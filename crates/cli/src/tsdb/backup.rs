@@ -107,7 +107,7 @@ pub(super) fn run_backup(args: Vec<String>) -> ExitCode {
         let now_ms = SystemClock::new().now_ms();
 
         let result =
-            backup::back_up(&server, &repository, now_ms, verify_fraction, &mut new_progress_printer())
+            backup::create_backup(&server, &repository, now_ms, verify_fraction, &mut new_progress_printer())
                 .await?;
         println!("backup {} is complete: {}", result.progress.name, result.progress);
         server.record_manual_backup().await?;
@@ -174,7 +174,7 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
             println!("skipped in {skipped}");
         }
         println!("retention-size, if it is set, deletes nothing until every node is within it");
-        let join_hint = if part.part_count() > 1 {
+        let join_hint = if part.restore_directory_count() > 1 {
             "with --cluster.join of the other parts"
         } else {
             "without --cluster.join"

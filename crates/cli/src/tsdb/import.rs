@@ -160,7 +160,7 @@ impl Import {
         }
     }
 
-    fn build_verification_scope(&self, omissions: Vec<String>) -> VerificationScope {
+    fn build_import_verification_scope(&self, omissions: Vec<String>) -> VerificationScope {
         let flags = [
             self.start.map(|_| "--start"),
             self.end.map(|_| "--end"),
@@ -176,7 +176,7 @@ impl Import {
 
     /// Builds the selection of series and time range to import from the command-line flags. Fails
     /// if the flags contradict each other.
-    fn build_selection(&self) -> Result<Selection, String> {
+    fn build_import_selection(&self) -> Result<Selection, String> {
         if self.is_remote_read_source() && (self.start.is_none() || self.end.is_none()) {
             return Err("a remote read source requires --start and --end".to_owned());
         }
@@ -191,7 +191,7 @@ impl Import {
 
         let added = model::Labels::from_pairs(self.labels.iter().cloned());
         Ok(Selection {
-            range: TimeRange::closed(start, end),
+            range: TimeRange::from_inclusive_bounds(start, end),
             added: added.map_err(|error| format!("--label: {error}"))?,
             removed: self.removed.clone(),
             prefer_external: self.prefer_external,
@@ -206,7 +206,7 @@ pub(super) fn run_import_command(args: Vec<String>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let result = command.build_selection().map_err(|error| (2, error));
+    let result = command.build_import_selection().map_err(|error| (2, error));
     match result.and_then(|selection| import_and_verify(&command, selection).map_err(|error| (1, error))) {
         Ok(Verdict::Equal) => ExitCode::SUCCESS,
         Ok(Verdict::Missing) => ExitCode::FAILURE,
@@ -225,8 +225,8 @@ fn import_and_verify(command: &Import, selection: Selection) -> Result<Verdict, 
     if command.dry_run {
         let (mut source, _) =
             open_import_source(command, selection, &command.build_label_policy(None), &runtime)?;
-        let plan = source.plan_windows(&mut RetentionCheck::default())?;
-        source.check_samples(Purpose::Read)?;
+        let plan = source.plan_import_time_windows(&mut RetentionCheck::default())?;
+        source.check_samples_are_decodable(Purpose::Read)?;
         return dry_run::run_dry_run(&mut *source, &plan).map(|()| Verdict::Equal);
     }
 
@@ -241,20 +241,20 @@ fn import_and_verify(command: &Import, selection: Selection) -> Result<Verdict, 
         command.server,
         command.headers,
         command.skip_expired,
-        selection.checkpoint_identity(),
-        policy.checkpoint_identity()
+        selection.import_checkpoint_identity(),
+        policy.progress_file_identity()
     );
     let (mut source, omissions) = open_import_source(command, selection, &policy, &runtime)?;
-    let scope = command.build_verification_scope(omissions);
+    let scope = command.build_import_verification_scope(omissions);
     if command.verify_only {
-        let plan = source.plan_windows(&mut RetentionCheck::default())?;
-        source.check_samples(Purpose::Read)?;
+        let plan = source.plan_import_time_windows(&mut RetentionCheck::default())?;
+        source.check_samples_are_decodable(Purpose::Read)?;
         return verify::verify_import(&mut *source, &plan, &pipeline, &client, scope);
     }
 
     let checkpoint = Checkpoint::new(
         command.progress_file.clone(),
-        &format!("{identity} {}", source.checkpoint_identity()),
+        &format!("{identity} {}", source.source_id_for_progress_file()),
     );
     let imported_until = checkpoint.load_imported_until()?;
     if let Some(imported_until) = imported_until {
@@ -266,18 +266,25 @@ fn import_and_verify(command: &Import, selection: Selection) -> Result<Verdict, 
     } else {
         RetentionCheck::new(limits.retention.clone(), imported_until)
     };
-    let plan = source.plan_windows(&mut retention_check)?;
-    retention_check.fail_if_violated()?;
-    source.check_samples(Purpose::Write).map_err(|error| {
+    let plan = source.plan_import_time_windows(&mut retention_check)?;
+    retention_check.fail_if_retention_drops_samples()?;
+    source.check_samples_are_decodable(Purpose::Write).map_err(|error| {
         format!(
             "{}. Nothing was written. --match, --start and --end can leave out a part of the source",
             error.trim_end_matches('.')
         )
     })?;
 
-    let remaining_plan =
-        imported_until.map_or_else(|| plan.clone(), |imported_until| plan.remaining_after(imported_until));
-    send::send_windows(&mut *source, &remaining_plan, &pipeline, &client, &limits.retention, &checkpoint)?;
+    let remaining_plan = imported_until
+        .map_or_else(|| plan.clone(), |imported_until| plan.windows_after_timestamp(imported_until));
+    send::import_time_windows(
+        &mut *source,
+        &remaining_plan,
+        &pipeline,
+        &client,
+        &limits.retention,
+        &checkpoint,
+    )?;
     let verdict = verify::verify_import(&mut *source, &plan, &pipeline, &client, scope)?;
     // Keep the progress file if the server has another sender's samples, so that a rerun
     // with --live-since only has to verify. If samples are missing, remove it, because a rerun has

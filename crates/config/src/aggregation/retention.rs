@@ -23,11 +23,11 @@ pub(crate) fn merge_retention_rules(
     let mut inputs = Vec::new();
     for entry in entries.iter().filter(|entry| entry.keep_input_for > 0) {
         let tenant = tenant_of(entry);
-        for matchers in entry.expiring_input_selectors() {
+        for matchers in entry.selectors_of_expiring_input_series() {
             let readers = entries
                 .iter()
                 .filter(|reader| tenant_of(reader) == tenant && reader.may_read_or_write_series(&matchers));
-            let waits_for = readers.map(|reader| reader.watermark_key(&tenant)).collect();
+            let waits_for = readers.map(|reader| reader.input_expiry_watermark_key(&tenant)).collect();
             inputs.push(RetentionRule {
                 tenant: Some(tenant.clone()),
                 matchers,
@@ -63,7 +63,7 @@ pub(super) fn ineffective_retention_warning(entry: &Aggregation, rules: &[Retent
                 && rule.matchers.iter().all(|matcher| input.contains(matcher))
         })
     };
-    (entry.keep_input_for > 0 && entry.expiring_input_selectors().iter().all(is_kept)).then(|| {
+    (entry.keep_input_for > 0 && entry.selectors_of_expiring_input_series().iter().all(is_kept)).then(|| {
         "keep_input_for has no effect: it never applies to scrape reports, the output of rules, or series with a longer rule in \
          isobar.retention"
             .to_owned()
@@ -93,7 +93,7 @@ isobar:
   - {match: 'up{job="db"}', interval: 2m, outputs: [min], keep_input_for: 2d}
 "#;
 
-        let loaded = crate::load_str(text, "f", "".as_ref(), &|_| None).unwrap();
+        let loaded = crate::load_config_from_str(text, "f", "".as_ref(), &|_| None).unwrap();
         let rules = loaded.isobar.retention_rules(&TenantId::anonymous());
         let days_and_watermarks = |name: &str, tier: &str| {
             let labels = Labels::empty()

@@ -20,13 +20,15 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
     let text = text.ok_or("alertmanager_config is empty")?;
 
     let root = yaml::parse(&text).map_err(|error| error.to_string())?;
-    for (key, value) in map_entries(&root) {
+    for (key, value) in yaml_map_entries(&root) {
         match key {
             "global" => reject_file_and_environment_references(value, &[])?,
-            "receivers" => list_items(value).flat_map(map_entries).try_for_each(|(kind, integrations)| {
-                list_items(integrations)
-                    .try_for_each(|integration| check_tenant_integration(kind, integration))
-            })?,
+            "receivers" => {
+                yaml_list_items(value).flat_map(yaml_map_entries).try_for_each(|(kind, integrations)| {
+                    yaml_list_items(integrations)
+                        .try_for_each(|integration| validate_tenant_receiver_integration(kind, integration))
+                })?
+            }
             _ => {}
         }
     }
@@ -46,12 +48,12 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
     Ok((config, templates.map_err(|error| error.to_string())?))
 }
 
-fn map_entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
+fn yaml_map_entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
     let pairs = if let Kind::Map(pairs) = &node.kind { &pairs[..] } else { &[] };
     pairs.iter().map(|(key, value)| (key.scalar_text().unwrap_or_default(), value))
 }
 
-fn list_items(node: &Node) -> impl Iterator<Item = &Node> {
+fn yaml_list_items(node: &Node) -> impl Iterator<Item = &Node> {
     if let Kind::List(items) = &node.kind { items.iter() } else { [].iter() }
 }
 
@@ -59,7 +61,7 @@ fn has_non_empty_value(node: &Node) -> bool {
     node.kind != Kind::Null && node.scalar_text() != Some("")
 }
 
-fn check_tenant_integration(kind: &str, integration: &Node) -> Result<(), String> {
+fn validate_tenant_receiver_integration(kind: &str, integration: &Node) -> Result<(), String> {
     let has = |key: &&str| {
         integration.get("sigv4").and_then(|sigv4| sigv4.get(key)).is_some_and(has_non_empty_value)
     };
@@ -73,8 +75,8 @@ fn check_tenant_integration(kind: &str, integration: &Node) -> Result<(), String
 }
 
 fn reject_file_and_environment_references(node: &Node, skipped_keys: &[&str]) -> Result<(), String> {
-    for (key, value) in
-        map_entries(node).filter(|(key, value)| !skipped_keys.contains(key) && has_non_empty_value(value))
+    for (key, value) in yaml_map_entries(node)
+        .filter(|(key, value)| !skipped_keys.contains(key) && has_non_empty_value(value))
     {
         if ["_file", "_path", "_ref"].iter().any(|suffix| key.ends_with(suffix))
             || matches!(key, "files" | "profile")
@@ -87,7 +89,7 @@ fn reject_file_and_environment_references(node: &Node, skipped_keys: &[&str]) ->
         }
         reject_file_and_environment_references(value, &[])?;
     }
-    list_items(node).try_for_each(|item| reject_file_and_environment_references(item, &[]))
+    yaml_list_items(node).try_for_each(|item| reject_file_and_environment_references(item, &[]))
 }
 
 #[cfg(test)]

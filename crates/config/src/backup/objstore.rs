@@ -31,7 +31,7 @@ pub(super) fn load_objstore_file(
     let file = path.to_string_lossy().into_owned();
     let text = read_text_file(path)
         .and_then(|text| expand_variables(&text, env))
-        .map_err(|message| ConfigError::for_whole_file(&file, message))?;
+        .map_err(|message| ConfigError::without_line_position(&file, message))?;
     let tree =
         parse_yaml(&text).map_err(|problem| ConfigError { file: file.clone(), problems: vec![problem] })?;
     let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
@@ -48,19 +48,19 @@ pub(super) fn load_objstore_file(
         "GCS" => {
             let message = "type \"GCS\" is not supported: write `type: S3` with `endpoint: storage.googleapis.com`, and an HMAC key \
                            of the service account as `access_key` and `secret_key`";
-            return Err(ConfigError::for_whole_file(&file, message));
+            return Err(ConfigError::without_line_position(&file, message));
         }
         _ => {
-            return Err(ConfigError::for_whole_file(
+            return Err(ConfigError::without_line_position(
                 &file,
                 format!("type {kind:?}: expected S3, or FILESYSTEM with config.directory"),
             ));
         }
     };
 
-    config.finish();
-    accept_inactive_keys(&mut top, &["hedging_config"]);
-    top.finish();
+    config.into_effective_config();
+    accept_keys_without_effect(&mut top, &["hedging_config"]);
+    top.into_effective_config();
     let (problems, ignored, _) = reader.into_diagnostics_and_files();
     if problems.is_empty() { Ok((destination, ignored)) } else { Err(ConfigError { file, problems }) }
 }
@@ -90,9 +90,9 @@ fn expand_variables(text: &str, env: EnvLookup<'_>) -> Result<String, String> {
     Ok(expanded)
 }
 
-fn accept_inactive_keys(section: &mut Section<'_>, keys: &[&str]) {
+fn accept_keys_without_effect(section: &mut Section<'_>, keys: &[&str]) {
     for key in keys {
-        section.mark_key_inactive(key);
+        section.record_key_without_effect(key);
         section.get(key);
     }
 }
@@ -109,17 +109,19 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
     let endpoint = endpoint.map(|endpoint| endpoint.trim_end_matches('/').to_owned());
 
     if access_key.is_some() != secret_key.is_some() {
-        config.report_problem("access_key", "access_key and secret_key must be set together");
+        config.report_validation_error("access_key", "access_key and secret_key must be set together");
     }
     if endpoint
         .as_ref()
         .is_some_and(|endpoint| !endpoint.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c)))
     {
-        config
-            .report_problem("endpoint", "endpoint must be HOST or HOST:PORT; `insecure: true` selects HTTP");
+        config.report_validation_error(
+            "endpoint",
+            "endpoint must be HOST or HOST:PORT; `insecure: true` selects HTTP",
+        );
     }
     if config.read_bool_or_false("signature_version2") {
-        config.report_problem("signature_version2", "signature version 2 is not supported");
+        config.report_validation_error("signature_version2", "signature version 2 is not supported");
     }
     // `aws_sdk_auth` is accepted and ignored: without access keys, the AWS SDK's credential chain
     // is always used.
@@ -132,7 +134,7 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
         // virtual-hosted style.
         "auto" | "" => endpoint.as_ref().is_some_and(|endpoint| endpoint.ends_with(".aliyuncs.com")),
         _ => {
-            config.report_problem(
+            config.report_validation_error(
                 "bucket_lookup_type",
                 "bucket_lookup_type must be auto, virtual-hosted or path",
             );
@@ -150,40 +152,40 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
         sts_endpoint,
         put_user_metadata: config.read_text_map("put_user_metadata"),
         omit_content_md5: !config.read_bool_or("send_content_md5", true),
-        list_objects_v1: config.read_one_of("list_objects_version", &["", "v1", "v2"]).as_deref()
+        list_objects_v1: config.read_enum_string("list_objects_version", &["", "v1", "v2"]).as_deref()
             == Some("v1"),
         max_retries: config.read_raw_number("max_retries").filter(|retries| *retries > 0),
         session_token: session_token.map(Secret::new),
         ..S3Config::default()
     };
     s3.account.keys = access_key.map(Secret::new).zip(secret_key.map(Secret::new));
-    accept_inactive_keys(config, &TUNING_KEYS);
+    accept_keys_without_effect(config, &TUNING_KEYS);
 
     if let Some(mut http) = config.subsection("http_config") {
         s3.http.tls = crate::http::read_tls_config(&mut http);
         s3.http.tls.insecure_skip_verify |= http.read_bool_or_false("insecure_skip_verify");
-        accept_inactive_keys(&mut http, &HTTP_TUNING_KEYS);
-        http.finish();
+        accept_keys_without_effect(&mut http, &HTTP_TUNING_KEYS);
+        http.into_effective_config();
     }
 
     if let Some(mut sse) = config.subsection("sse_config") {
         s3.kms_key_id = sse.read_raw_text("kms_key_id").filter(|id| !id.is_empty());
         s3.kms_context = sse.read_text_map("kms_encryption_context");
-        s3.encryption = read_encryption(&mut sse);
-        sse.finish();
+        s3.encryption = read_server_side_encryption(&mut sse);
+        sse.into_effective_config();
     }
     s3
 }
 
-fn read_encryption(sse: &mut Section<'_>) -> Option<Encryption> {
+fn read_server_side_encryption(sse: &mut Section<'_>) -> Option<Encryption> {
     let key_file = sse.read_file_path("encryption_key", "SSE-C key");
 
-    match sse.read_one_of("type", &["", "SSE-S3", "SSE-KMS", "SSE-C"])?.as_str() {
+    match sse.read_enum_string("type", &["", "SSE-S3", "SSE-KMS", "SSE-C"])?.as_str() {
         "SSE-S3" => Some(Encryption::S3),
         "SSE-KMS" => Some(Encryption::Kms),
         "SSE-C" => {
             if key_file.is_none() {
-                sse.report_problem("type", "SSE-C requires encryption_key");
+                sse.report_validation_error("type", "SSE-C requires encryption_key");
             }
             key_file.map(Encryption::CustomerKeyFile)
         }

@@ -6,13 +6,13 @@ use discovery::{Discovery, Kind};
 use http_client::{JWT_BEARER, Secret, Source};
 
 use super::*;
-use crate::{LoadedConfig, load_str};
+use crate::{LoadedConfig, load_config_from_str};
 
 fn load_config_with_env(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, String> {
     let env = |name: &str| {
         variables.iter().find(|(variable, _)| *variable == name).map(|(_, value)| (*value).to_owned())
     };
-    load_str(text, "prometheus.yml", Path::new("/etc/p"), &env).map_err(|error| error.to_string())
+    load_config_from_str(text, "prometheus.yml", Path::new("/etc/p"), &env).map_err(|error| error.to_string())
 }
 
 fn load_remote_write(keys: &str) -> Result<LoadedConfig, String> {

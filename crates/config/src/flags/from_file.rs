@@ -33,9 +33,10 @@ pub fn merge_flags_from_config_file(flags: ServeFlags, args: &[String]) -> Resul
     let env = |name: &str| std::env::var(name).ok();
     let dir = path.parent().unwrap_or("".as_ref());
     let load = |sources: ConfigSources| {
-        let text =
-            sources.cached_text(&path, crate::read_text_file).map_err(|error| format!("{file}: {error}"))?;
-        crate::load_main_file(&text, &file, dir, &env).map_err(|error| error.to_string())
+        let text = sources
+            .read_file_cached(&path, crate::read_text_file)
+            .map_err(|error| format!("{file}: {error}"))?;
+        crate::parse_main_config_file(&text, &file, dir, &env).map_err(|error| error.to_string())
     };
 
     // If the file does not load, use the last good configuration. The node reports the error later,
@@ -100,11 +101,11 @@ mod tests {
     use crate::flags::{Bytes, Millis, ReplicationFactorFlag};
 
     fn load_isobar_block(block: &str) -> Result<crate::LoadedConfig, String> {
-        crate::load_str(&format!("isobar: {block}"), "p.yml", Path::new("/etc"), &|_| None)
+        crate::load_config_from_str(&format!("isobar: {block}"), "p.yml", Path::new("/etc"), &|_| None)
             .map_err(|error| error.to_string())
     }
 
-    fn merged_flags(block: &str, args: &[&str]) -> Result<ServeFlags, String> {
+    fn merge_config_and_command_line_flags(block: &str, args: &[&str]) -> Result<ServeFlags, String> {
         let command_line = ServeFlags::parse_from(["isobar"].iter().chain(args));
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
         merge_flag_values(&args, load_isobar_block(block).unwrap().isobar.flags, &command_line)
@@ -117,7 +118,7 @@ mod tests {
             query: {timeout: 5s, lookback_delta: 1m, max_memory: 2MiB, max_concurrency: 7, max_text_bytes: 100}}";
         assert_eq!(load_isobar_block(block).unwrap().inactive_keys, [""; 0]);
 
-        let flags = merged_flags(block, &[]).unwrap();
+        let flags = merge_config_and_command_line_flags(block, &[]).unwrap();
         let cluster = flags.cluster;
         assert_eq!((cluster.name.unwrap(), cluster.advertise.unwrap()), ("c".into(), "a:1".into()));
         assert_eq!((cluster.peer_listen.port(), cluster.bootstrap_expect, cluster.shards), (1, 3, 16));
@@ -137,12 +138,23 @@ mod tests {
     #[test]
     fn command_line_overrides_the_file_and_agents_ignore_cluster_keys() {
         let block = "{cluster: {join: 'a:1', shards: 16}, query: {timeout: 5s, max_memory: 0}}";
-        let merged = merged_flags(block, &["--cluster.join", "b:1", "--query.timeout=1s"]).unwrap();
+        let merged =
+            merge_config_and_command_line_flags(block, &["--cluster.join", "b:1", "--query.timeout=1s"])
+                .unwrap();
         assert_eq!((merged.cluster.join, merged.cluster.shards), (vec!["b:1".to_owned()], 16));
         assert_eq!((merged.query_timeout, merged.query_memory), (Millis(1_000), Bytes(1 << 30)));
-        assert!(merged_flags(block, &["--agent"]).unwrap().cluster.join.is_empty());
-        assert_eq!(merged_flags(block, &["--role=scrape"]).unwrap().cluster.join, ["a:1"]);
-        assert_eq!(merged_flags("{cluster: {name: c}}", &["--role=scrape"]).unwrap().cluster.name, None);
+        assert!(merge_config_and_command_line_flags(block, &["--agent"]).unwrap().cluster.join.is_empty());
+        assert_eq!(
+            merge_config_and_command_line_flags(block, &["--role=scrape"]).unwrap().cluster.join,
+            ["a:1"]
+        );
+        assert_eq!(
+            merge_config_and_command_line_flags("{cluster: {name: c}}", &["--role=scrape"])
+                .unwrap()
+                .cluster
+                .name,
+            None
+        );
     }
 
     #[test]

@@ -106,7 +106,7 @@ impl SizeFlags {
 
 impl NodeSizes {
     /// Returns the cache, buffer and thread pool sizes as (flag name, value) pairs.
-    pub fn flag_values(&self) -> [(&'static str, String); 9] {
+    pub fn size_flag_values(&self) -> [(&'static str, String); 9] {
         [
             ("ingest.series-cache-size", model::size::format(self.series_cache)),
             ("ingest.memory-limit", model::size::format(self.memory_limit)),

@@ -8,45 +8,47 @@ use discovery::nomad::Nomad;
 use discovery::{Discovery, Kind, Refreshed};
 use http_client::{Auth, HttpConfig, Secret, Source};
 
-use super::{duration_from_ms, read_polled_sd, read_port, read_sd_filters, read_sd_role, read_server_url};
+use super::{
+    duration_from_ms, read_polled_sd_configs, read_port, read_sd_filters, read_sd_role, read_server_url,
+};
 use crate::effective::EffectiveValue;
 use crate::section::Section;
 
 const CONSUL_TOKEN: &str = "X-Consul-Token";
 
 /// Reads the discovery configurations of all service catalogs.
-pub(super) fn read_catalog_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
+pub(super) fn read_service_catalog_sd_configs(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     read_dns_sd(section, sources);
-    read_polled_sd(section, sources, ("consul", 30_000), read_consul_sd);
-    read_polled_sd(section, sources, ("docker", 60_000), |item, _| read_docker_sd(item));
-    read_polled_sd(section, sources, ("dockerswarm", 60_000), |item, _| read_docker_swarm_sd(item));
-    read_polled_sd(section, sources, ("nomad", 60_000), |item, _| read_nomad_sd(item));
+    read_polled_sd_configs(section, sources, ("consul", 30_000), read_consul_sd);
+    read_polled_sd_configs(section, sources, ("docker", 60_000), |item, _| read_docker_sd(item));
+    read_polled_sd_configs(section, sources, ("dockerswarm", 60_000), |item, _| read_docker_swarm_sd(item));
+    read_polled_sd_configs(section, sources, ("nomad", 60_000), |item, _| read_nomad_sd(item));
 }
 
 fn read_dns_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     section.read_subsections("dns_sd_configs", "empty or null section in dns_sd_configs", |mut item| {
-        let names = item.read_texts("names");
+        let names = item.read_text_list("names");
         if names.is_empty() {
-            item.report_problem("names", "DNS-SD config must contain at least one SRV record name");
+            item.report_validation_error("names", "DNS-SD config must contain at least one SRV record name");
         }
         let refresh = duration_from_ms(item.read_duration_or("refresh_interval", 30_000));
 
         let name = item.read_text_or("type", "SRV");
         let port = match item.read_raw_number("port").map(u16::try_from) {
             Some(Err(_)) => {
-                item.report_problem("port", "invalid port");
+                item.report_validation_error("port", "invalid port");
                 0
             }
             port => port.and_then(Result::ok).unwrap_or(0),
         };
-        item.put_effective("port", EffectiveValue::Number(port.into()));
+        item.record_effective_value("port", EffectiveValue::Number(port.into()));
 
         let Some(kind) = RecordType::parse(&name) else {
-            item.report_problem("type", format!("invalid DNS-SD records type {name}"));
-            return item.finish();
+            item.report_validation_error("type", format!("invalid DNS-SD records type {name}"));
+            return item.into_effective_config();
         };
         if port == 0 && kind != RecordType::Srv {
-            item.report_problem(
+            item.report_validation_error(
                 "port",
                 "a port is required in DNS-SD configs for all record types except SRV",
             );
@@ -55,14 +57,14 @@ fn read_dns_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
         let kind = Kind::Dns(Dns { names, kind, port });
         let http = HttpConfig::default();
         sources.push(Discovery::Refreshed(Box::new(Refreshed { kind, refresh, http })));
-        item.finish()
+        item.into_effective_config()
     });
 }
 
 fn read_consul_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
     let server = item.read_text_or("server", "localhost:8500");
     if server.trim().is_empty() {
-        item.report_problem("server", "consul SD configuration requires a server address");
+        item.report_validation_error("server", "consul SD configuration requires a server address");
     }
 
     // As in Consul's Go client, settings that the configuration leaves empty fall back to the
@@ -90,7 +92,7 @@ fn read_consul_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind>
     if username.is_some() || password.is_some() {
         if matches!(http.auth, Auth::Basic { .. }) {
             let message = "at most one of consul SD configuration username and password and basic auth can be configured";
-            item.report_problem("username", message);
+            item.report_validation_error("username", message);
         }
         http.auth = Auth::Basic {
             username: Source::Inline(Secret::new(username.unwrap_or_default())),
@@ -100,7 +102,7 @@ fn read_consul_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind>
 
     if let Some(token) = item.read_secret("token") {
         if matches!(http.auth, Auth::Header { .. } | Auth::OAuth2(_)) {
-            item.report_problem(
+            item.report_validation_error(
                 "token",
                 "at most one of consul SD token, authorization, or oauth2 can be configured",
             );
@@ -130,8 +132,8 @@ fn read_consul_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind>
         server,
         options,
         tag_separator: item.read_text_or("tag_separator", ","),
-        services: item.read_texts("services"),
-        tags: item.read_texts("tags"),
+        services: item.read_text_list("services"),
+        tags: item.read_text_list("tags"),
         node_meta: item.read_text_map("node_meta"),
         filter: item.read_text("filter").unwrap_or_default(),
         health_filter: item.read_text("health_filter").unwrap_or_default(),
@@ -143,7 +145,7 @@ fn read_docker_host(item: &mut Section<'_>) -> Option<Secret> {
     let host = read_server_url(item, "host")?;
     let schemes = ["http://", "https://", "tcp://", "unix://"];
     if !schemes.iter().any(|scheme| host.expose().starts_with(scheme)) {
-        item.report_problem("host", format!("host must begin with one of {}", schemes.join(", ")));
+        item.report_validation_error("host", format!("host must begin with one of {}", schemes.join(", ")));
         return None;
     }
     Some(host)
@@ -171,11 +173,11 @@ fn read_nomad_sd(item: &mut Section<'_>) -> Option<Kind> {
     let server = match item.has_value("server") {
         true => item.read_url("server"),
         false if item.read_raw_text("server").is_some() => {
-            item.report_problem("server", "nomad SD configuration requires a server address");
+            item.report_validation_error("server", "nomad SD configuration requires a server address");
             None
         }
         false => {
-            item.put_effective("server", EffectiveValue::Text("http://localhost:4646".into()));
+            item.record_effective_value("server", EffectiveValue::Text("http://localhost:4646".into()));
             Some(Secret::new("http://localhost:4646"))
         }
     };

@@ -11,19 +11,19 @@ use http_client::auth::aws::Account;
 use http_client::auth::azure::Cloud;
 
 use super::{
-    duration_from_ms, read_polled_sd, read_polled_sd_without_client, read_port, read_required_text,
-    read_sd_filters, read_sd_role,
+    duration_from_ms, read_polled_sd_configs, read_polled_sd_configs_without_http, read_port,
+    read_required_text, read_sd_filters, read_sd_role,
 };
 use crate::http;
 use crate::section::Section;
 
 /// Reads the discovery configurations of Amazon, Azure, Google and OpenStack.
 pub(super) fn read_cloud_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
-    read_polled_sd(section, sources, ("ec2", 60_000), |item, _| read_ec2_sd(item));
-    read_polled_sd(section, sources, ("lightsail", 60_000), |item, _| read_lightsail_sd(item));
-    read_polled_sd(section, sources, ("aws", 60_000), |item, _| read_aws_sd(item));
-    read_polled_sd(section, sources, ("azure", 300_000), |item, _| read_azure_sd(item));
-    read_polled_sd_without_client(section, sources, ("gce", 60_000), read_gce_sd);
+    read_polled_sd_configs(section, sources, ("ec2", 60_000), |item, _| read_ec2_sd(item));
+    read_polled_sd_configs(section, sources, ("lightsail", 60_000), |item, _| read_lightsail_sd(item));
+    read_polled_sd_configs(section, sources, ("aws", 60_000), |item, _| read_aws_sd(item));
+    read_polled_sd_configs(section, sources, ("azure", 300_000), |item, _| read_azure_sd(item));
+    read_polled_sd_configs_without_http(section, sources, ("gce", 60_000), read_gce_sd);
     read_openstack_sd(section, sources);
 }
 
@@ -37,30 +37,30 @@ fn read_aws_account(item: &mut Section<'_>) -> Account {
     account.keys = access_key.zip(secret_key);
     if account.keys.is_none() {
         // As in Prometheus, `access_key` and `secret_key` have an effect only together.
-        item.mark_key_inactive("access_key");
-        item.mark_key_inactive("secret_key");
+        item.record_key_without_effect("access_key");
+        item.record_key_without_effect("secret_key");
     }
 
     account.profile = item.read_text("profile").unwrap_or_default();
     account.role_arn = item.read_text("role_arn").unwrap_or_default();
     account.external_id = item.read_text("external_id").unwrap_or_default();
     if account.role_arn.is_empty() {
-        item.mark_key_inactive("external_id");
+        item.record_key_without_effect("external_id");
     }
-    mark_client_auth_inactive(item);
+    mark_client_auth_as_ignored(item);
     account
 }
 
 /// Marks the HTTP client's authentication keys inactive, because the cloud's own credentials occupy
 /// the `Authorization` header.
-fn mark_client_auth_inactive(item: &Section<'_>) {
-    http::AUTH_KEYS.iter().for_each(|key| item.mark_key_inactive(key));
+fn mark_client_auth_as_ignored(item: &Section<'_>) {
+    http::AUTH_KEYS.iter().for_each(|key| item.record_key_without_effect(key));
 }
 
 fn read_ec2_sd(item: &mut Section<'_>) -> Option<Kind> {
     let filters = read_sd_filters(item);
     if filters.iter().any(|filter| filter.values.is_empty()) {
-        item.report_problem("filters", "EC2 SD configuration filter values cannot be empty");
+        item.report_validation_error("filters", "EC2 SD configuration filter values cannot be empty");
     }
     Some(Kind::Ec2(Ec2 { account: read_aws_account(item), port: read_port(item, 80), filters }))
 }
@@ -89,7 +89,7 @@ fn read_aws_sd(item: &mut Section<'_>) -> Option<Kind> {
 
     let message = format!("{}: role {kind} is not supported: it discovers no targets", item.path);
     item.reader.report_unsupported(position, &message);
-    item.reader.mark_key_inactive(message);
+    item.reader.record_key_without_effect(message);
     None
 }
 
@@ -97,7 +97,7 @@ fn read_azure_sd(item: &mut Section<'_>) -> Option<Kind> {
     let name = item.read_text_or("environment", "AzurePublicCloud");
     let cloud = Cloud::from_name(&name);
     if cloud.is_none() {
-        item.report_problem(
+        item.report_validation_error(
             "environment",
             format!("there is no cloud configuration matching the name {name:?}"),
         );
@@ -112,7 +112,7 @@ fn read_azure_sd(item: &mut Section<'_>) -> Option<Kind> {
         other => {
             let supported = "\"OAuth\", \"ManagedIdentity\", \"SDK\" or \"WorkloadIdentity\"";
             let message = format!("unknown authentication_type {other:?}. Supported types are {supported}");
-            item.report_problem("authentication_method", message);
+            item.report_validation_error("authentication_method", message);
             Method::OAuth
         }
     };
@@ -120,13 +120,13 @@ fn read_azure_sd(item: &mut Section<'_>) -> Option<Kind> {
     if method == Method::OAuth {
         for key in ["tenant_id", "client_id", "client_secret"] {
             if !item.has_value(key) {
-                item.report_problem(key, format!("azure SD configuration requires a {key}"));
+                item.report_validation_error(key, format!("azure SD configuration requires a {key}"));
             }
         }
     } else {
-        item.mark_key_inactive("client_secret");
+        item.record_key_without_effect("client_secret");
     }
-    mark_client_auth_inactive(item);
+    mark_client_auth_as_ignored(item);
 
     Some(Kind::Azure(Azure {
         cloud: cloud?,
@@ -141,7 +141,7 @@ fn read_azure_sd(item: &mut Section<'_>) -> Option<Kind> {
         method,
         resource_group: item.read_text("resource_group").unwrap_or_default(),
         port: read_port(item, 80),
-        environment: http_client::auth::azure::read_environment(item.reader.env),
+        environment: http_client::auth::azure::read_azure_environment_variables(item.reader.env),
     }))
 }
 
@@ -176,7 +176,7 @@ fn read_openstack_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
             if !["public", "internal", "admin"].contains(&availability.as_str()) {
                 let message =
                     format!("unknown availability {availability}, must be one of admin, internal or public");
-                item.report_problem("availability", message);
+                item.report_validation_error("availability", message);
             }
 
             let port = read_port(&mut item, 80);
@@ -186,7 +186,7 @@ fn read_openstack_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
                 let kind = Kind::OpenStack(openstack);
                 sources.push(Discovery::Refreshed(Box::new(Refreshed { kind, refresh, http })));
             }
-            item.finish()
+            item.into_effective_config()
         },
     );
 }
@@ -215,7 +215,7 @@ fn read_openstack_identity(item: &mut Section<'_>) -> Identity {
         let is_identity = |key: &str| {
             ["user", "password", "project_", "domain_", "application_"].iter().any(|p| key.starts_with(p))
         };
-        item.keys_matching(is_identity).into_iter().for_each(|key| item.mark_key_inactive(key));
+        item.keys_matching(is_identity).into_iter().for_each(|key| item.record_key_without_effect(key));
 
         let env = |name: &str| (item.reader.env)(name).unwrap_or_default();
         let first_set =
@@ -236,7 +236,7 @@ fn read_openstack_identity(item: &mut Section<'_>) -> Identity {
 
         if identity.endpoint.is_empty() {
             let message = "identity_endpoint is missing, and OS_AUTH_URL is not set";
-            item.report_problem("identity_endpoint", message);
+            item.report_validation_error("identity_endpoint", message);
         }
     }
     identity

@@ -12,20 +12,20 @@ use discovery::{Discovery, Kind};
 use http_client::{HttpConfig, Source};
 
 use super::{
-    read_polled_sd, read_polled_sd_without_client, read_port, read_required_secret, read_required_text,
-    read_sd_role,
+    read_polled_sd_configs, read_polled_sd_configs_without_http, read_port, read_required_secret,
+    read_required_text, read_sd_role,
 };
 use crate::section::Section;
 
 /// Reads the discovery configurations of all hosting providers.
 pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
-    read_polled_sd(section, sources, ("digitalocean", 60_000), |item, _| {
+    read_polled_sd_configs(section, sources, ("digitalocean", 60_000), |item, _| {
         use digitalocean::Role::{Databases, Droplets};
         let role = read_sd_role(item, &[("droplets", Droplets), ("databases", Databases)], Some("droplets"));
         let server = digitalocean::SERVER.to_owned();
         Some(Kind::DigitalOcean(DigitalOcean { server, port: read_port(item, 80), role: role? }))
     });
-    read_polled_sd(section, sources, ("hetzner", 60_000), |item, _| {
+    read_polled_sd_configs(section, sources, ("hetzner", 60_000), |item, _| {
         use hetzner::Role::{Cloud, Robot};
         let role = read_sd_role(item, &[("robot", Robot), ("hcloud", Cloud)], None);
         let label_selector = item.read_text("label_selector").unwrap_or_default();
@@ -33,7 +33,7 @@ pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Disco
         let role = role?;
         Some(Kind::Hetzner(Hetzner { server: role.api_url().to_owned(), role, port, label_selector }))
     });
-    read_polled_sd(section, sources, ("ionos", 60_000), |item, _| {
+    read_polled_sd_configs(section, sources, ("ionos", 60_000), |item, _| {
         let datacenter_id = read_required_text(item, "datacenter_id", "datacenter id can't be empty");
         Some(Kind::Ionos(Ionos {
             server: ionos::SERVER.to_owned(),
@@ -41,7 +41,7 @@ pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Disco
             port: read_port(item, 80),
         }))
     });
-    read_polled_sd(section, sources, ("linode", 60_000), |item, _| {
+    read_polled_sd_configs(section, sources, ("linode", 60_000), |item, _| {
         Some(Kind::Linode(Linode {
             server: linode::SERVER.to_owned(),
             region: item.read_text("region").unwrap_or_default(),
@@ -49,9 +49,9 @@ pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Disco
             tag_separator: item.read_text_or("tag_separator", ","),
         }))
     });
-    read_polled_sd_without_client(section, sources, ("ovhcloud", 60_000), read_ovhcloud_sd);
-    read_polled_sd(section, sources, ("scaleway", 60_000), read_scaleway_sd);
-    read_polled_sd(section, sources, ("vultr", 60_000), |item, _| {
+    read_polled_sd_configs_without_http(section, sources, ("ovhcloud", 60_000), read_ovhcloud_sd);
+    read_polled_sd_configs(section, sources, ("scaleway", 60_000), read_scaleway_sd);
+    read_polled_sd_configs(section, sources, ("vultr", 60_000), |item, _| {
         Some(Kind::Vultr(Vultr { server: vultr::SERVER.to_owned(), port: read_port(item, 80) }))
     });
 }
@@ -61,7 +61,7 @@ fn read_ovhcloud_sd(item: &mut Section<'_>) -> Option<Kind> {
     let endpoint = item.read_text_or("endpoint", "ovh-eu");
     let server = ovhcloud::resolve_endpoint(&endpoint);
     if server.is_none() {
-        item.report_problem("endpoint", format!("unknown endpoint {endpoint:?}"));
+        item.report_validation_error("endpoint", format!("unknown endpoint {endpoint:?}"));
     }
 
     let application_key = read_required_secret(item, "application_key", "application key can not be empty");
@@ -75,7 +75,7 @@ fn read_ovhcloud_sd(item: &mut Section<'_>) -> Option<Kind> {
         other => {
             let message =
                 format!("unknown service: {} (one of: vps, dedicated_server)", other.unwrap_or_default());
-            item.report_problem("service", message);
+            item.report_validation_error("service", message);
             return None;
         }
     };
@@ -99,7 +99,7 @@ fn read_scaleway_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kin
     let file = item.read_file_path("secret_key_file", "scaleway secret key");
     let secret = match (secret, file) {
         (Some(_), Some(_)) => {
-            item.report_problem(
+            item.report_validation_error(
                 "secret_key_file",
                 "at most one of secret_key & secret_key_file must be configured",
             );
@@ -108,7 +108,10 @@ fn read_scaleway_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kin
         (Some(secret), None) => Source::Inline(secret),
         (None, Some(file)) => Source::File(file),
         (None, None) => {
-            item.report_problem("secret_key", "one of secret_key & secret_key_file must be configured");
+            item.report_validation_error(
+                "secret_key",
+                "one of secret_key & secret_key_file must be configured",
+            );
             return None;
         }
     };
@@ -118,7 +121,7 @@ fn read_scaleway_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kin
         server: item.read_text_or("api_url", scaleway::SERVER).trim_end_matches('/').to_owned(),
         zone: item.read_text_or("zone", "fr-par-1"),
         name_filter: item.read_text("name_filter").unwrap_or_default(),
-        tags_filter: item.read_texts("tags_filter"),
+        tags_filter: item.read_text_list("tags_filter"),
         port: read_port(item, 80),
         role: role?,
     };

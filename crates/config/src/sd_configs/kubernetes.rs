@@ -15,8 +15,8 @@ pub(super) fn read_kubernetes_sd(section: &mut Section<'_>, sources: &mut Vec<Di
         let http = http::read_client_config(&mut item, true);
         let namespaces = item.subsection("namespaces").map(|mut namespaces| {
             let own_namespace = namespaces.read_bool_or_false("own_namespace");
-            let names = namespaces.read_texts("names");
-            item.put_effective("namespaces", namespaces.finish());
+            let names = namespaces.read_text_list("names");
+            item.record_effective_value("namespaces", namespaces.into_effective_config());
             (own_namespace, names)
         });
         let (own_namespace, names) = namespaces.unwrap_or_default();
@@ -24,7 +24,7 @@ pub(super) fn read_kubernetes_sd(section: &mut Section<'_>, sources: &mut Vec<Di
 
         let role = read_kubernetes_role(&mut item, "role");
         if role.is_none() && !item.has_value("role") {
-            item.report_problem(
+            item.report_validation_error(
                 "role",
                 format!("role missing (one of: {})", kubernetes_role_names().join(", ")),
             );
@@ -42,7 +42,7 @@ pub(super) fn read_kubernetes_sd(section: &mut Section<'_>, sources: &mut Vec<Di
                 attach,
             })));
         }
-        item.finish()
+        item.into_effective_config()
     });
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn read_kubernetes_api_access(
         _ => "",
     };
     if !problem.is_empty() {
-        item.report_problem("", problem);
+        item.report_validation_error("", problem);
         return None;
     }
 
@@ -94,7 +94,7 @@ fn kubernetes_role_names() -> [&'static str; 6] {
 }
 
 fn read_kubernetes_role(item: &mut Section<'_>, key: &str) -> Option<Role> {
-    let name = item.read_one_of(key, &kubernetes_role_names())?;
+    let name = item.read_enum_string(key, &kubernetes_role_names())?;
     Role::ALL.into_iter().find(|role| role.as_str() == name)
 }
 
@@ -105,31 +105,32 @@ fn read_kubernetes_selectors(item: &mut Section<'_>, item_role: Option<Role>) ->
         let label = section.read_text("label").unwrap_or_default();
         let field = section.read_text("field").unwrap_or_default();
         if let Err(problem) = check_label_selector(&label) {
-            section.report_problem("label", problem);
+            section.report_validation_error("label", problem);
         }
         if let Err(problem) = check_field_selector(&field) {
-            section.report_problem("field", problem);
+            section.report_validation_error("field", problem);
         }
 
         let Some(selected) = selected else {
             if !section.has_value("role") {
-                section.report_problem("role", "a selector requires a role");
+                section.report_validation_error("role", "a selector requires a role");
             }
-            return section.finish();
+            return section.into_effective_config();
         };
         if selectors.iter().any(|other| other.role == selected) {
-            section.report_problem("role", format!("duplicated selector role: {}", selected.as_str()));
+            section
+                .report_validation_error("role", format!("duplicated selector role: {}", selected.as_str()));
         }
         if let Some(role) = item_role
             && !allowed_selector_roles(role).contains(&selected)
         {
             let allowed: Vec<&str> = allowed_selector_roles(role).iter().map(|role| role.as_str()).collect();
             let message = format!("{} role supports only {} selectors", role.as_str(), allowed.join(", "));
-            section.report_problem("role", message);
+            section.report_validation_error("role", message);
         }
 
         selectors.push(Selector { role: selected, label, field });
-        section.finish()
+        section.into_effective_config()
     });
     selectors
 }
@@ -206,7 +207,7 @@ fn read_attach_metadata(item: &mut Section<'_>) -> Attach {
         job: section.read_bool_or_false("job"),
         cronjob: section.read_bool_or_false("cronjob"),
     };
-    item.put_effective("attach_metadata", section.finish());
+    item.record_effective_value("attach_metadata", section.into_effective_config());
     attach
 }
 

@@ -5,16 +5,16 @@ use std::path::Path;
 use discovery::kubernetes::{Access, Role};
 use discovery::{Discovery, Kind};
 
-use crate::{ConfigError, LoadedConfig, load_str};
+use crate::{ConfigError, LoadedConfig, load_config_from_str};
 
-fn load_job_with_keys(items: &str) -> Result<LoadedConfig, ConfigError> {
+fn load_scrape_job_from_yaml(items: &str) -> Result<LoadedConfig, ConfigError> {
     let text = format!("scrape_configs:\n- job_name: a\n  {items}\n");
     let env = |name: &str| (name == "KUBERNETES_SERVICE_HOST").then(|| "10.0.0.1".to_owned());
-    load_str(&text, "p.yml", Path::new("/etc/p"), &env)
+    load_config_from_str(&text, "p.yml", Path::new("/etc/p"), &env)
 }
 
-fn load_discovery(items: &str) -> Discovery {
-    let loaded = load_job_with_keys(items).unwrap_or_else(|error| panic!("{items}: {error}"));
+fn load_discovery_config_from_yaml(items: &str) -> Discovery {
+    let loaded = load_scrape_job_from_yaml(items).unwrap_or_else(|error| panic!("{items}: {error}"));
     assert!(loaded.inactive_keys.is_empty() && loaded.unsupported.is_empty(), "{items}");
     loaded.scrape.jobs[0].discovery[0].clone()
 }
@@ -48,20 +48,25 @@ fn each_discovery_mechanism_is_read_with_its_default_refresh_interval() {
     ];
 
     for (name, seconds, item) in minimal_configs {
-        let Discovery::Refreshed(refreshed) = load_discovery(&format!("{name}_sd_configs: [{item}]")) else {
+        let Discovery::Refreshed(refreshed) =
+            load_discovery_config_from_yaml(&format!("{name}_sd_configs: [{item}]"))
+        else {
             panic!("{name}")
         };
         assert_eq!((refreshed.kind.name(), refreshed.refresh.as_secs()), (name, seconds));
 
-        let Discovery::Refreshed(refreshed) =
-            load_discovery(&format!("{name}_sd_configs: [{{refresh_interval: 7s, {}]", &item[1..]))
-        else {
+        let Discovery::Refreshed(refreshed) = load_discovery_config_from_yaml(&format!(
+            "{name}_sd_configs: [{{refresh_interval: 7s, {}]",
+            &item[1..]
+        )) else {
             panic!("{name}")
         };
         assert_eq!(refreshed.refresh.as_secs(), 7, "{name}");
     }
 
-    let Discovery::Refreshed(refreshed) = load_discovery("aws_sd_configs: [{role: ec2, region: r}]") else {
+    let Discovery::Refreshed(refreshed) =
+        load_discovery_config_from_yaml("aws_sd_configs: [{role: ec2, region: r}]")
+    else {
         panic!()
     };
     assert!(matches!(refreshed.kind, Kind::Ec2(_)));
@@ -69,7 +74,7 @@ fn each_discovery_mechanism_is_read_with_its_default_refresh_interval() {
 
 #[test]
 fn consul_server_and_options_follow_the_configuration() {
-    let consul = |item: &str| match load_discovery(&format!("consul_sd_configs: [{item}]")) {
+    let consul = |item: &str| match load_discovery_config_from_yaml(&format!("consul_sd_configs: [{item}]")) {
         Discovery::Refreshed(refreshed) => match refreshed.kind {
             Kind::Consul(consul) => consul,
             _ => panic!("consul"),
@@ -84,10 +89,11 @@ fn consul_server_and_options_follow_the_configuration() {
 
 #[test]
 fn kubernetes_roles_access_and_selectors_are_read() {
-    let kubernetes = |item: &str| match load_discovery(&format!("kubernetes_sd_configs: [{item}]")) {
-        Discovery::Kubernetes(kubernetes) => *kubernetes,
-        _ => panic!("kubernetes"),
-    };
+    let kubernetes =
+        |item: &str| match load_discovery_config_from_yaml(&format!("kubernetes_sd_configs: [{item}]")) {
+            Discovery::Kubernetes(kubernetes) => *kubernetes,
+            _ => panic!("kubernetes"),
+        };
 
     let in_cluster = kubernetes(
         "{role: pod, namespaces: {own_namespace: true, names: [a]}, attach_metadata: {node: true}}",
@@ -148,7 +154,7 @@ fn discovery_errors_are_reported_with_their_line() {
         ),
         ("ec2_sd_configs: [{port: 70000}]", "70000 is not a valid port"),
     ] {
-        let error = load_job_with_keys(items).unwrap_err();
+        let error = load_scrape_job_from_yaml(items).unwrap_err();
         assert!(
             error.problems.iter().any(|problem| problem.message.contains(want) && problem.line == 3),
             "{items}: {error}"
@@ -158,12 +164,13 @@ fn discovery_errors_are_reported_with_their_line() {
 
 #[test]
 fn unsupported_discovery_mechanisms_load_but_are_reported() {
-    let loaded = load_job_with_keys("rds_sd_configs: [{region: r}]").unwrap();
+    let loaded = load_scrape_job_from_yaml("rds_sd_configs: [{region: r}]").unwrap();
     let key = "scrape_configs[job_name=\"a\"].rds_sd_configs";
     assert_eq!(loaded.unsupported, [format!("p.yml:3:19: {key} is not supported: it discovers no targets")]);
     assert_eq!(loaded.inactive_keys, [key]);
 
-    let loaded = load_job_with_keys("aws_sd_configs: [{role: msk, region: r, clusters: [c]}]").unwrap();
+    let loaded =
+        load_scrape_job_from_yaml("aws_sd_configs: [{role: msk, region: r, clusters: [c]}]").unwrap();
     assert!(
         loaded.unsupported[0]
             .ends_with("aws_sd_configs[0]: role msk is not supported: it discovers no targets")
@@ -173,8 +180,8 @@ fn unsupported_discovery_mechanisms_load_but_are_reported() {
 #[test]
 fn alertmanagers_support_all_discovery_mechanisms() {
     let text = "alerting:\n  alertmanagers:\n  - kubernetes_sd_configs: [{role: pod}]\n    dns_sd_configs: [{names: [a]}]\n";
-    let loaded =
-        load_str(text, "p.yml", Path::new("/etc/p"), &|_| None).unwrap_or_else(|error| panic!("{error}"));
+    let loaded = load_config_from_str(text, "p.yml", Path::new("/etc/p"), &|_| None)
+        .unwrap_or_else(|error| panic!("{error}"));
     let [set] = loaded.alerting.sets.as_slice() else { panic!("one set") };
     assert!(matches!(set.discovery.as_slice(), [Discovery::Kubernetes(_), Discovery::Refreshed(_)]));
     assert!(loaded.inactive_keys.is_empty());

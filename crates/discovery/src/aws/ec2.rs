@@ -60,7 +60,7 @@ impl Ec2 {
                 let owner = json_scalar_to_string(&reservation["ownerId"]);
                 let instances = elements_at(reservation, "/instancesSet/item").iter();
                 targets.extend(instances.filter_map(|instance| {
-                    self.build_target(instance, &owner, &session.credentials.region, &zones)
+                    self.build_ec2_instance_target(instance, &owner, &session.credentials.region, &zones)
                 }));
             }
             next_token = json_scalar_to_string(&page["nextToken"]);
@@ -70,7 +70,7 @@ impl Ec2 {
         }
     }
 
-    fn build_target(
+    fn build_ec2_instance_target(
         &self,
         instance: &Value,
         owner: &str,
@@ -88,7 +88,7 @@ impl Ec2 {
         let address = if private_ip.is_empty() { default_ipv6?.clone() } else { private_ip };
 
         let mut labels = MetaLabels::new("__meta_ec2_");
-        labels.set_from_json(
+        labels.set_labels_from_json_pointers(
             instance,
             &[
                 ("instance_id", "/instanceId"),
@@ -113,7 +113,7 @@ impl Ec2 {
             .set("availability_zone_id", zone.map_or("", String::as_str))
             .set("default_ipv6_address", default_ipv6.map_or("", String::as_str));
         if instance.get("ipAddress").is_some() {
-            labels.set_from_json(instance, &[("public_dns_name", "/dnsName")]);
+            labels.set_labels_from_json_pointers(instance, &[("public_dns_name", "/dnsName")]);
         }
         for (name, addresses) in [("primary_ipv6_addresses", &primary_ipv6), ("ipv6_addresses", &all_ipv6)] {
             if !addresses.is_empty() {
@@ -129,18 +129,18 @@ impl Ec2 {
                 }
             }
             labels
-                .set_from_json(instance, &[("primary_subnet_id", "/subnetId")])
+                .set_labels_from_json_pointers(instance, &[("primary_subnet_id", "/subnetId")])
                 .set("subnet_id", join_with_enclosing_separators(&subnets, ","));
         }
 
         for tag in elements_at(instance, "/tagSet/item") {
-            labels.set_sanitized(
+            labels.set_label_with_sanitized_name(
                 "tag_",
                 &json_scalar_to_string(&tag["key"]),
                 json_scalar_to_string(&tag["value"]),
             );
         }
-        Some(labels.into_target(join_host_port(&address, self.port), region))
+        Some(labels.into_target_group(join_host_port(&address, self.port), region))
     }
 }
 

@@ -29,9 +29,9 @@ impl Lightsail {
                 session.send_signed_request("application/x-amz-json-1.1", target, body.to_string()).await?;
             let page: Value = parse_json_response(&session.credentials.endpoint, &page)?;
             let instances = page["instances"].as_array().into_iter().flatten();
-            targets.extend(
-                instances.filter_map(|instance| self.build_target(instance, &session.credentials.region)),
-            );
+            targets.extend(instances.filter_map(|instance| {
+                self.build_instance_target_group(instance, &session.credentials.region)
+            }));
             next_token = json_scalar_to_string(&page["nextPageToken"]);
             if next_token.is_empty() {
                 return Ok(targets);
@@ -39,12 +39,12 @@ impl Lightsail {
         }
     }
 
-    fn build_target(&self, instance: &Value, region: &str) -> Option<TargetGroup> {
+    fn build_instance_target_group(&self, instance: &Value, region: &str) -> Option<TargetGroup> {
         let address = Some(json_scalar_to_string(&instance["privateIpAddress"]))
             .filter(|address| !address.is_empty())?;
 
         let mut labels = MetaLabels::new("__meta_lightsail_");
-        labels.set("region", region).set_from_json(
+        labels.set("region", region).set_labels_from_json_pointers(
             instance,
             &[
                 ("availability_zone", "/location/availabilityZone"),
@@ -63,13 +63,13 @@ impl Lightsail {
             labels.set("ipv6_addresses", join_with_enclosing_separators(&ipv6, ","));
         }
         for tag in instance["tags"].as_array().into_iter().flatten() {
-            labels.set_sanitized(
+            labels.set_label_with_sanitized_name(
                 "tag_",
                 &json_scalar_to_string(&tag["key"]),
                 json_scalar_to_string(&tag["value"]),
             );
         }
-        Some(labels.into_target(join_host_port(&address, self.port), region))
+        Some(labels.into_target_group(join_host_port(&address, self.port), region))
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
 
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::discover_as_text;
+    use crate::refresh::tests::discover_and_format_targets;
 
     #[tokio::test]
     async fn instances_are_discovered_across_pages() {
@@ -99,7 +99,7 @@ mod tests {
         let account = Account { region: "eu-1".into(), endpoint: server.url(""), keys, ..Account::default() };
 
         assert_eq!(
-            discover_as_text(Kind::Lightsail(Lightsail { account, port: 80 }))
+            discover_and_format_targets(Kind::Lightsail(Lightsail { account, port: 80 }))
                 .await
                 .replace("lightsail_", ""),
             "10.0.0.1:80 availability_zone=eu-1a blueprint_id=b bundle_id=c instance_name=a instance_state=running \

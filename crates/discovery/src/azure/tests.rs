@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::refresh::Kind;
-use crate::refresh::tests::discover_as_text;
+use crate::refresh::tests::discover_and_format_targets;
 
 const COMPUTE_PATH: &str = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute";
 const NIC_PATH: &str = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Network/networkInterfaces";
@@ -94,7 +94,7 @@ fn azure_config(server: &Server, method: Method, variables: &[(&str, &str)]) -> 
         method,
         resource_group: String::new(),
         port: 80,
-        environment: http_client::auth::azure::read_environment(&look_up),
+        environment: http_client::auth::azure::read_azure_environment_variables(&look_up),
     }
 }
 
@@ -108,8 +108,9 @@ async fn machines_are_discovered_across_pages_despite_throttling() {
              machine_resource_group=g{set} machine_size=B1 machine_tag_team_a=t subscription_id=s tenant_id=dir\n"
         )
     };
-    let got =
-        discover_as_text(Kind::Azure(azure_config(&server, Method::OAuth, &[]))).await.replace("azure_", "");
+    let got = discover_and_format_targets(Kind::Azure(azure_config(&server, Method::OAuth, &[])))
+        .await
+        .replace("azure_", "");
     assert_eq!(got, line("a", "10.0.0.1", "") + &line("set_0", "10.0.0.2", " machine_scale_set=set"));
     assert_eq!(server.take_requests()[1].header("authorization"), "Bearer tok");
 }
@@ -122,7 +123,7 @@ async fn each_authentication_method_obtains_a_token() {
     std::fs::write(&file, "jwt\n").unwrap();
 
     let token_request = async |method, variables: &[(&str, &str)]| {
-        let found = discover_as_text(Kind::Azure(azure_config(&server, method, variables))).await;
+        let found = discover_and_format_targets(Kind::Azure(azure_config(&server, method, variables))).await;
         assert_eq!(found.lines().count(), 2, "{found}");
         let first = server.take_requests().swap_remove(0);
         format!("{} {}", first.uri, String::from_utf8_lossy(&first.body))

@@ -72,7 +72,12 @@ pub(crate) const MAX_UDP_RESPONSE_BYTES: u16 = 4096;
 const MAX_NAME_BYTES: usize = 255;
 
 /// Encodes a DNS query. Over UDP, it includes an EDNS record with the maximum response size.
-pub(crate) fn encode_query(id: u16, name: &str, kind: RecordType, is_udp: bool) -> Result<Vec<u8>, String> {
+pub(crate) fn encode_dns_query(
+    id: u16,
+    name: &str,
+    kind: RecordType,
+    is_udp: bool,
+) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(64);
     for field in [id, 0x0100, 1, 0, 0, u16::from(is_udp)] {
         out.extend(field.to_be_bytes());
@@ -115,8 +120,8 @@ pub(crate) fn decode_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsRe
         return Ok(None);
     }
     for _ in 0..question_count {
-        let name = reader.read_name()?;
-        if !name.eq_ignore_ascii_case(&query_reader.read_name()?)
+        let name = reader.read_domain_name()?;
+        if !name.eq_ignore_ascii_case(&query_reader.read_domain_name()?)
             || reader.read_u16()? != query_reader.read_u16()?
         {
             return Ok(None);
@@ -127,7 +132,7 @@ pub(crate) fn decode_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsRe
 
     let mut records = Vec::new();
     for _ in 0..answer_count {
-        reader.read_name()?;
+        reader.read_domain_name()?;
         let kind = reader.read_u16()?;
         reader.skip_bytes(6)?;
         let len = usize::from(reader.read_u16()?);
@@ -135,7 +140,7 @@ pub(crate) fn decode_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsRe
         if end > bytes.len() {
             return Err(TRUNCATED_ERROR.into());
         }
-        records.push(reader.read_record(kind, len)?);
+        records.push(reader.read_dns_record(kind, len)?);
         reader.position = end;
     }
 
@@ -151,14 +156,14 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], String> {
+    fn read_byte_array<const N: usize>(&mut self) -> Result<[u8; N], String> {
         let part = self.bytes.get(self.position..).and_then(|rest| rest.first_chunk::<N>());
         self.position += N;
         part.copied().ok_or_else(|| TRUNCATED_ERROR.to_owned())
     }
 
     fn read_u16(&mut self) -> Result<u16, String> {
-        self.read_array().map(u16::from_be_bytes)
+        self.read_byte_array().map(u16::from_be_bytes)
     }
 
     fn skip_bytes(&mut self, len: usize) -> Result<(), String> {
@@ -168,7 +173,7 @@ impl Reader<'_> {
 
     /// Reads a domain name, with a trailing dot. Separators and unprintable bytes inside a label
     /// are escaped as in zone files.
-    fn read_name(&mut self) -> Result<String, String> {
+    fn read_domain_name(&mut self) -> Result<String, String> {
         let mut name = String::new();
         let mut position = self.position;
         let mut len = 0;
@@ -216,19 +221,19 @@ impl Reader<'_> {
         Ok(if name.is_empty() { ".".into() } else { name })
     }
 
-    fn read_record(&mut self, kind: u16, len: usize) -> Result<Record, String> {
+    fn read_dns_record(&mut self, kind: u16, len: usize) -> Result<Record, String> {
         Ok(match (kind, len) {
-            (1, 4) => Record::A(self.read_array::<4>()?.into()),
-            (28, 16) => Record::Aaaa(self.read_array::<16>()?.into()),
-            (2, _) => Record::Ns(self.read_name()?),
+            (1, 4) => Record::A(self.read_byte_array::<4>()?.into()),
+            (28, 16) => Record::Aaaa(self.read_byte_array::<16>()?.into()),
+            (2, _) => Record::Ns(self.read_domain_name()?),
             (15, _) => {
                 self.skip_bytes(2)?;
-                Record::Mx(self.read_name()?)
+                Record::Mx(self.read_domain_name()?)
             }
             (33, _) => {
                 self.skip_bytes(4)?;
                 let port = self.read_u16()?;
-                Record::Srv { port, target: self.read_name()? }
+                Record::Srv { port, target: self.read_domain_name()? }
             }
             _ => Record::Other,
         })

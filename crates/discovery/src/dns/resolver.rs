@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
 use super::message::{
-    DnsResponse, MAX_UDP_RESPONSE_BYTES, Record, RecordType, decode_response, encode_query,
+    DnsResponse, MAX_UDP_RESPONSE_BYTES, Record, RecordType, decode_response, encode_dns_query,
 };
 
 /// The NXDOMAIN response code: the name does not exist.
@@ -76,7 +76,7 @@ impl Resolver {
     }
 
     /// Expands `name` with the search list. Returns the names in the order in which to try them.
-    fn candidate_names(&self, name: &str) -> Vec<String> {
+    fn expand_with_search_domains(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
@@ -95,8 +95,8 @@ impl Resolver {
         kind: RecordType,
     ) -> Result<Vec<Record>, ApiError> {
         let mut failure = None;
-        for candidate in self.candidate_names(name) {
-            match self.query_servers_in_turn(&candidate, kind).await {
+        for candidate in self.expand_with_search_domains(name) {
+            match self.query_name_servers_in_turn(&candidate, kind).await {
                 Ok(reply) if reply.code == 0 => return Ok(reply.records),
                 Ok(_) => {}
                 Err(reason) => failure = Some(format!("{candidate}: {reason}")),
@@ -108,7 +108,7 @@ impl Resolver {
         }
     }
 
-    async fn query_servers_in_turn(&self, name: &str, kind: RecordType) -> Result<DnsResponse, String> {
+    async fn query_name_servers_in_turn(&self, name: &str, kind: RecordType) -> Result<DnsResponse, String> {
         let mut failures = Vec::new();
         for server in &self.servers {
             let result = tokio::time::timeout(self.timeout, query_server(*server, name, kind)).await;
@@ -127,7 +127,7 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> Resul
     let to_message = |error: io::Error| error.to_string();
     let id = RandomState::new().hash_one(name).to_be_bytes();
     let id = u16::from_be_bytes([id[0], id[1]]);
-    let query = encode_query(id, name, kind, true)?;
+    let query = encode_dns_query(id, name, kind, true)?;
 
     let local_ip: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -146,7 +146,7 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> Resul
         }
     }
 
-    let query = encode_query(id, name, kind, false)?;
+    let query = encode_dns_query(id, name, kind, false)?;
     let mut stream = TcpStream::connect(server).await.map_err(to_message)?;
     let len = u16::try_from(query.len()).map_err(|error| error.to_string())?;
     stream.write_all(&[&len.to_be_bytes(), query.as_slice()].concat()).await.map_err(to_message)?;

@@ -6,14 +6,14 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 
-use super::message::{decode_response, encode_query};
+use super::message::{decode_response, encode_dns_query};
 use super::*;
 use crate::meta_labels::format_groups;
 
 /// The type and the data of a DNS record. Names in the data are not compressed.
 type RecordData = (u16, Vec<u8>);
 
-fn encode_name(text: &str) -> Vec<u8> {
+fn encode_dns_name(text: &str) -> Vec<u8> {
     let mut out = Vec::new();
     for label in text.split('.').filter(|label| !label.is_empty()) {
         out.push(label.len() as u8);
@@ -24,7 +24,7 @@ fn encode_name(text: &str) -> Vec<u8> {
 }
 
 fn srv_record(port: u16, target: &str) -> RecordData {
-    (33, [&[0, 1, 0, 2], port.to_be_bytes().as_slice(), &encode_name(target)].concat())
+    (33, [&[0, 1, 0, 2], port.to_be_bytes().as_slice(), &encode_dns_name(target)].concat())
 }
 
 /// Encodes a response to `query`. The name of each record is a compression pointer to the queried
@@ -54,14 +54,14 @@ fn mock_dns_response(query: &[u8], is_tcp: bool) -> Vec<u8> {
         b"web" if is_qualified => encode_response(
             query,
             0,
-            &[(5, encode_name("x.org")), (1, vec![10, 0, 0, 1]), (1, vec![10, 0, 0, 2])],
+            &[(5, encode_dns_name("x.org")), (1, vec![10, 0, 0, 1]), (1, vec![10, 0, 0, 2])],
         ),
         b"six" => encode_response(query, 0, &[(28, [&[0xfd; 1], [0; 14].as_slice(), &[1]].concat())]),
         b"_srv" => encode_response(query, 0, &[srv_record(8080, "a.x.org"), srv_record(81, "b.x.org")]),
         b"mail" => {
-            encode_response(query, 0, &[(15, [&[0, 10], encode_name("mx.x.org").as_slice()].concat())])
+            encode_response(query, 0, &[(15, [&[0, 10], encode_dns_name("mx.x.org").as_slice()].concat())])
         }
-        b"zone" => encode_response(query, 0, &[(2, encode_name("ns.x.org"))]),
+        b"zone" => encode_response(query, 0, &[(2, encode_dns_name("ns.x.org"))]),
         b"large" if !is_tcp => encode_response(query, 0x0200, &[]),
         b"large" => encode_response(query, 0, &vec![(1, vec![10, 0, 0, 9]); 2000]),
         b"broken" => encode_response(query, 2, &[]),
@@ -101,7 +101,7 @@ async fn assert_targets(kind: RecordType, names: &[&str], want: &str) {
     let mut resolver = Resolver::parse("search none.org x.org\noptions ndots:2 timeout:20");
     resolver.servers = vec![start_mock_server().await];
     let dns = Dns { names: names.iter().map(|name| (*name).to_owned()).collect(), kind, port: 9100 };
-    let results = dns.resolve_names(&resolver).await;
+    let results = dns.resolve_dns_names_to_targets(&resolver).await;
     let text = results
         .into_iter()
         .map(|(_, outcome)| outcome.map_or_else(|e| format!("{e}\n"), |found| format_groups(&found)));
@@ -132,7 +132,7 @@ async fn nxdomain_yields_no_targets_and_a_server_failure_is_an_error() {
     let resolver =
         Resolver { servers: vec![start_mock_server().await], ..Resolver::parse("options timeout:20") };
     let dns = Dns { names: vec!["broken".into()], kind: RecordType::A, port: 1 };
-    let error = dns.resolve_names(&resolver).await.remove(0).1.unwrap_err().to_string();
+    let error = dns.resolve_dns_names_to_targets(&resolver).await.remove(0).1.unwrap_err().to_string();
     assert!(error.starts_with("could not resolve \"broken\"") && error.contains("code 2"), "{error}");
 }
 
@@ -148,9 +148,9 @@ fn resolv_conf_is_parsed() {
 
 #[test]
 fn malformed_responses_do_not_panic() {
-    let query = encode_query(7, "web.x.org", RecordType::Srv, true).unwrap();
-    assert!(encode_query(7, "a..b", RecordType::A, true).is_err());
-    assert!(encode_query(7, &"a.".repeat(200), RecordType::A, true).is_err());
+    let query = encode_dns_query(7, "web.x.org", RecordType::Srv, true).unwrap();
+    assert!(encode_dns_query(7, "a..b", RecordType::A, true).is_err());
+    assert!(encode_dns_query(7, &"a.".repeat(200), RecordType::A, true).is_err());
 
     let good = encode_response(&query, 0, &[srv_record(1, "a.b"), (1, vec![1, 2, 3, 4])]);
     assert_eq!(decode_response(&good, &query).unwrap().unwrap().records.len(), 2);

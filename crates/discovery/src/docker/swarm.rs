@@ -37,12 +37,12 @@ pub struct DockerSwarm {
     pub filters: Vec<Filter>,
 }
 
-fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
+fn json_array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-fn tcp_ports(ports: &Value) -> impl Iterator<Item = &Value> {
-    array_items(ports).filter(|port| port["Protocol"] == "tcp")
+fn filter_tcp_ports(ports: &Value) -> impl Iterator<Item = &Value> {
+    json_array_items(ports).filter(|port| port["Protocol"] == "tcp")
 }
 
 /// Returns the IP of a CIDR address such as `10.0.0.3/24`.
@@ -62,14 +62,14 @@ impl DockerSwarm {
         match self.role {
             Role::Nodes => {
                 let nodes = list("/nodes", &self.filters).await?;
-                Ok(nodes.iter().map(|node| self.build_node_target(node)).collect())
+                Ok(nodes.iter().map(|node| self.build_swarm_node_target(node)).collect())
             }
             Role::Services => {
                 let services = list("/services", &self.filters).await?;
                 let networks = fetch_network_labels(api, &self.host, PREFIX).await?;
                 Ok(services
                     .iter()
-                    .flat_map(|service| self.build_service_targets(service, &networks))
+                    .flat_map(|service| self.build_swarm_service_targets(service, &networks))
                     .collect())
             }
             Role::Tasks => {
@@ -83,7 +83,7 @@ impl DockerSwarm {
                 let targets_of_task = |task: &Value| {
                     let service =
                         services.get(&json_scalar_to_string(&task["ServiceID"])).unwrap_or(&Value::Null);
-                    self.build_task_targets(
+                    self.build_swarm_task_targets(
                         task,
                         service,
                         nodes.get(&json_scalar_to_string(&task["NodeID"])),
@@ -95,30 +95,33 @@ impl DockerSwarm {
         }
     }
 
-    fn build_node_target(&self, node: &Value) -> TargetGroup {
-        let mut labels = node_labels(node);
-        labels.set_from_json(node, &[("node_engine_version", "/Description/Engine/EngineVersion")]);
+    fn build_swarm_node_target(&self, node: &Value) -> TargetGroup {
+        let mut labels = swarm_node_meta_labels(node);
+        labels.set_labels_from_json_pointers(
+            node,
+            &[("node_engine_version", "/Description/Engine/EngineVersion")],
+        );
         if let Some(manager) = node.get("ManagerStatus").filter(|manager| manager.is_object()) {
             labels
                 .set("node_manager_leader", manager["Leader"].as_bool().unwrap_or(false).to_string())
-                .set_from_json(
+                .set_labels_from_json_pointers(
                     manager,
                     &[("node_manager_reachability", "/Reachability"), ("node_manager_address", "/Addr")],
                 );
         }
-        labels.into_target(
+        labels.into_target_group(
             join_host_port(&json_scalar_to_string(&node["Status"]["Addr"]), self.port),
             "DockerSwarm",
         )
     }
 
-    fn build_service_targets(
+    fn build_swarm_service_targets(
         &self,
         service: &Value,
         networks: &BTreeMap<String, MetaLabels>,
     ) -> Vec<TargetGroup> {
-        let mut common = service_labels(service);
-        common.set_from_json(
+        let mut common = swarm_service_meta_labels(service);
+        common.set_labels_from_json_pointers(
             service,
             &[
                 ("service_task_container_hostname", "/Spec/TaskTemplate/ContainerSpec/Hostname"),
@@ -128,32 +131,33 @@ impl DockerSwarm {
         );
 
         let mut targets = Vec::new();
-        for address in array_items(&service["Endpoint"]["VirtualIPs"]) {
+        for address in json_array_items(&service["Endpoint"]["VirtualIPs"]) {
             let mut common = common.clone();
             if let Some(network) = networks.get(&json_scalar_to_string(&address["NetworkID"])) {
                 common.merge_labels_from(network);
             }
             let ip = ip_of_cidr(&address["Addr"]);
             let count_before = targets.len();
-            for port in tcp_ports(&service["Endpoint"]["Ports"]) {
+            for port in filter_tcp_ports(&service["Endpoint"]["Ports"]) {
                 let mut labels = common.clone();
-                labels.set_from_json(
+                labels.set_labels_from_json_pointers(
                     port,
                     &[
                         ("service_endpoint_port_name", "/Name"),
                         ("service_endpoint_port_publish_mode", "/PublishMode"),
                     ],
                 );
-                targets.push(labels.into_target(join_host_port(&ip, published_port(port)), "DockerSwarm"));
+                targets
+                    .push(labels.into_target_group(join_host_port(&ip, published_port(port)), "DockerSwarm"));
             }
             if targets.len() == count_before {
-                targets.push(common.into_target(join_host_port(&ip, self.port), "DockerSwarm"));
+                targets.push(common.into_target_group(join_host_port(&ip, self.port), "DockerSwarm"));
             }
         }
         targets
     }
 
-    fn build_task_targets(
+    fn build_swarm_task_targets(
         &self,
         task: &Value,
         service: &Value,
@@ -162,7 +166,7 @@ impl DockerSwarm {
     ) -> Vec<TargetGroup> {
         let mut common = MetaLabels::new(PREFIX);
         common
-            .set_from_json(
+            .set_labels_from_json_pointers(
                 task,
                 &[
                     ("task_id", "/ID"),
@@ -172,18 +176,18 @@ impl DockerSwarm {
                 ],
             )
             .set("task_slot", task["Slot"].as_i64().unwrap_or(0).to_string())
-            .set_from_map("container_label_", &task["Spec"]["ContainerSpec"]["Labels"]);
+            .set_labels_from_json_map("container_label_", &task["Spec"]["ContainerSpec"]["Labels"]);
 
         if service.is_object() {
-            common.merge_labels_from(&service_labels(service));
+            common.merge_labels_from(&swarm_service_meta_labels(service));
         }
         if let Some(node) = node {
-            common.merge_labels_from(&node_labels(node));
+            common.merge_labels_from(&swarm_node_meta_labels(node));
         }
 
         let with_publish_mode = |common: &MetaLabels, port: &Value| {
             let mut labels = common.clone();
-            labels.set_from_json(port, &[("task_port_publish_mode", "/PublishMode")]);
+            labels.set_labels_from_json_pointers(port, &[("task_port_publish_mode", "/PublishMode")]);
             labels
         };
 
@@ -191,12 +195,12 @@ impl DockerSwarm {
         // Add a target for each port that the task publishes on its own node.
         let node_address =
             node.map(|node| json_scalar_to_string(&node["Status"]["Addr"])).unwrap_or_default();
-        for port in tcp_ports(&task["Status"]["PortStatus"]["Ports"]) {
+        for port in filter_tcp_ports(&task["Status"]["PortStatus"]["Ports"]) {
             let address = join_host_port(&node_address, published_port(port));
-            targets.push(with_publish_mode(&common, port).into_target(address, "DockerSwarm"));
+            targets.push(with_publish_mode(&common, port).into_target_group(address, "DockerSwarm"));
         }
 
-        for attachment in array_items(&task["NetworksAttachments"]) {
+        for attachment in json_array_items(&task["NetworksAttachments"]) {
             let mut common = common.clone();
             if let Some(network) = networks.get(&json_scalar_to_string(&attachment["Network"]["ID"])) {
                 common.merge_labels_from(network);
@@ -204,12 +208,14 @@ impl DockerSwarm {
             for address in json_strings(&attachment["Addresses"]) {
                 let ip = ip_of_cidr(&Value::String(address));
                 let count_before = targets.len();
-                for port in tcp_ports(&service["Endpoint"]["Ports"]) {
+                for port in filter_tcp_ports(&service["Endpoint"]["Ports"]) {
                     let address = join_host_port(&ip, published_port(port));
-                    targets.push(with_publish_mode(&common, port).into_target(address, "DockerSwarm"));
+                    targets.push(with_publish_mode(&common, port).into_target_group(address, "DockerSwarm"));
                 }
                 if targets.len() == count_before {
-                    targets.push(common.clone().into_target(join_host_port(&ip, self.port), "DockerSwarm"));
+                    targets.push(
+                        common.clone().into_target_group(join_host_port(&ip, self.port), "DockerSwarm"),
+                    );
                 }
             }
         }
@@ -217,10 +223,10 @@ impl DockerSwarm {
     }
 }
 
-fn node_labels(node: &Value) -> MetaLabels {
+fn swarm_node_meta_labels(node: &Value) -> MetaLabels {
     let mut labels = MetaLabels::new(PREFIX);
     labels
-        .set_from_json(
+        .set_labels_from_json_pointers(
             node,
             &[
                 ("node_id", "/ID"),
@@ -233,18 +239,18 @@ fn node_labels(node: &Value) -> MetaLabels {
                 ("node_address", "/Status/Addr"),
             ],
         )
-        .set_from_map("node_label_", &node["Spec"]["Labels"]);
+        .set_labels_from_json_map("node_label_", &node["Spec"]["Labels"]);
     labels
 }
 
-fn service_labels(service: &Value) -> MetaLabels {
+fn swarm_service_meta_labels(service: &Value) -> MetaLabels {
     let mode = &service["Spec"]["Mode"];
     let mode_name = ["Global", "Replicated"].into_iter().find(|name| mode[name].is_object());
     let mut labels = MetaLabels::new(PREFIX);
     labels
-        .set_from_json(service, &[("service_id", "/ID"), ("service_name", "/Spec/Name")])
+        .set_labels_from_json_pointers(service, &[("service_id", "/ID"), ("service_name", "/Spec/Name")])
         .set("service_mode", mode_name.unwrap_or_default().to_ascii_lowercase())
-        .set_from_map("service_label_", &service["Spec"]["Labels"]);
+        .set_labels_from_json_map("service_label_", &service["Spec"]["Labels"]);
     labels
 }
 
@@ -252,7 +258,7 @@ fn service_labels(service: &Value) -> MetaLabels {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     const PAGES: &[(&str, &str)] = &[
         (
@@ -285,10 +291,10 @@ mod tests {
         ("/networks", r#"[{"Id": "net", "Name": "front", "Scope": "swarm", "Ingress": true}]"#),
     ];
 
-    async fn assert_targets(role: Role, want: &str) {
+    async fn assert_discovered_swarm_targets(role: Role, want: &str) {
         let server = start_mock_service(PAGES).await;
         let swarm = DockerSwarm { host: Secret::new(server.url("")), role, port: 80, filters: Vec::new() };
-        let got = discover_as_text(Kind::DockerSwarm(swarm)).await.replace("dockerswarm_", "");
+        let got = discover_and_format_targets(Kind::DockerSwarm(swarm)).await.replace("dockerswarm_", "");
         assert_eq!(got, want, "got:\n{got}");
     }
 
@@ -299,7 +305,7 @@ mod tests {
 
     #[tokio::test]
     async fn swarm_nodes_are_discovered() {
-        assert_targets(
+        assert_discovered_swarm_targets(
             Role::Nodes,
             "10.0.0.1:80 node_address=10.0.0.1 node_availability=active node_engine_version=29 node_hostname=h node_id=n1 \
              node_label_a_b=c node_manager_address=10.0.0.1:2377 node_manager_leader=false \
@@ -316,7 +322,7 @@ mod tests {
              service_id=s1 service_label_l=m service_mode=replicated service_name=web service_task_container_image=web:1\n\
              10.8.0.2:80 service_id=s2 service_mode=global service_name=plain\n"
         );
-        assert_targets(Role::Services, &want).await;
+        assert_discovered_swarm_targets(Role::Services, &want).await;
     }
 
     #[tokio::test]
@@ -329,6 +335,6 @@ mod tests {
              task_state=running\n\
              10.8.0.3:80 service_id=s2 service_mode=global service_name=plain task_id=t2 task_slot=0 task_state=new\n"
         );
-        assert_targets(Role::Tasks, &want).await;
+        assert_discovered_swarm_targets(Role::Tasks, &want).await;
     }
 }

@@ -8,7 +8,7 @@ use http_client::test_server::{Server, ok_response};
 
 use super::*;
 use crate::refresh::Kind;
-use crate::refresh::tests::discover_as_text;
+use crate::refresh::tests::discover_and_format_targets;
 
 const FIRST_PAGE: &str = r#"{"items": [{
     "id": "8221184387", "name": "a", "status": "RUNNING", "zone": "https://g/zones/z", "machineType": "https://g/e2",
@@ -56,7 +56,7 @@ async fn instances_are_discovered_across_pages() {
     let gce = Gce { filter: "name = a".into(), ..gce_config(&server, &variables) };
 
     assert_eq!(
-        discover_as_text(Kind::Gce(gce)).await.replace("gce_", ""),
+        discover_and_format_targets(Kind::Gce(gce)).await.replace("gce_", ""),
         "10.0.0.1:80 instance_id=8221184387 instance_name=a instance_status=RUNNING interface_ipv4_nic0=10.0.0.1 \
          interface_ipv4_nic1=10.1.0.1 label_team_a=t machine_type=https://g/e2 metadata_startup_script=s network=n \
          private_ip=10.0.0.1 project=p public_ip=192.0.2.1 subnetwork=s tags=,x,y, zone=https://g/zones/z\n\
@@ -77,7 +77,7 @@ async fn credentials_are_read_from_a_file() {
     let discover_with = async |file: &str| {
         std::fs::write(&path, file.replace("SERVER", &server.url("/token"))).unwrap();
         let variables = [("GOOGLE_APPLICATION_CREDENTIALS", path.to_str().unwrap())];
-        let found = discover_as_text(Kind::Gce(gce_config(&server, &variables))).await;
+        let found = discover_and_format_targets(Kind::Gce(gce_config(&server, &variables))).await;
         (
             found,
             server

@@ -3,7 +3,7 @@
 use http_client::api::{Api, ApiError, json_scalar_to_string};
 use serde_json::Value;
 
-use super::{fetch_all_pages, set_list_label};
+use super::{fetch_all_pages, set_comma_separated_label};
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port, json_strings};
 
@@ -32,7 +32,7 @@ pub struct DigitalOcean {
 }
 
 impl DigitalOcean {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_digitalocean_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let (path, name) = match self.role {
             Role::Droplets => ("droplets", "droplets"),
             Role::Databases => ("databases", "databases"),
@@ -62,7 +62,7 @@ impl DigitalOcean {
 
         let mut labels = MetaLabels::new(PREFIX);
         labels
-            .set_from_json(
+            .set_labels_from_json_pointers(
                 droplet,
                 &[
                     ("droplet_id", "/id"),
@@ -79,9 +79,9 @@ impl DigitalOcean {
             .set("public_ipv4", &*public)
             .set("public_ipv6", address("v6", "public"));
 
-        set_list_label(&mut labels, "features", &droplet["features"]);
-        set_list_label(&mut labels, "tags", &droplet["tags"]);
-        Some(labels.into_target(join_host_port(&public, self.port), "DigitalOcean"))
+        set_comma_separated_label(&mut labels, "features", &droplet["features"]);
+        set_comma_separated_label(&mut labels, "tags", &droplet["tags"]);
+        Some(labels.into_target_group(join_host_port(&public, self.port), "DigitalOcean"))
     }
 
     fn build_database_target(&self, database: &Value) -> Option<TargetGroup> {
@@ -92,7 +92,7 @@ impl DigitalOcean {
 
         let mut labels = MetaLabels::new(PREFIX);
         labels
-            .set_from_json(
+            .set_labels_from_json_pointers(
                 database,
                 &[
                     ("db_id", "/id"),
@@ -111,7 +111,7 @@ impl DigitalOcean {
         for tag in json_strings(&database["tags"]) {
             labels.set(&format!("db_tag_{tag}"), "true");
         }
-        Some(labels.into_target(join_host_port(host, self.port), "DigitalOcean Databases"))
+        Some(labels.into_target_group(join_host_port(host, self.port), "DigitalOcean Databases"))
     }
 }
 
@@ -119,7 +119,7 @@ impl DigitalOcean {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     async fn assert_targets(role: Role, want: &str) {
         let server = start_mock_service(&[
@@ -145,7 +145,7 @@ mod tests {
         .await;
 
         let kind = Kind::DigitalOcean(DigitalOcean { server: server.url(""), role, port: 80 });
-        assert_eq!(discover_as_text(kind).await.replace("digitalocean_", ""), want);
+        assert_eq!(discover_and_format_targets(kind).await.replace("digitalocean_", ""), want);
     }
 
     #[tokio::test]

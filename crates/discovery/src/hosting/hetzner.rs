@@ -73,7 +73,7 @@ impl Hetzner {
 
     fn build_cloud_target(&self, server: &Value, networks: &BTreeMap<String, String>) -> TargetGroup {
         let mut labels = MetaLabels::new(PREFIX);
-        labels.set("role", "hcloud").set_from_json(
+        labels.set("role", "hcloud").set_labels_from_json_pointers(
             server,
             &[
                 ("server_id", "/id"),
@@ -106,14 +106,18 @@ impl Hetzner {
 
         for attachment in server["private_net"].as_array().into_iter().flatten() {
             if let Some(name) = networks.get(&json_scalar_to_string(&attachment["network"])) {
-                labels.set_sanitized("hcloud_private_ipv4_", name, json_scalar_to_string(&attachment["ip"]));
+                labels.set_label_with_sanitized_name(
+                    "hcloud_private_ipv4_",
+                    name,
+                    json_scalar_to_string(&attachment["ip"]),
+                );
             }
         }
         for (name, value) in server["labels"].as_object().into_iter().flatten() {
-            labels.set_sanitized("hcloud_label_", name, json_scalar_to_string(value));
-            labels.set_sanitized("hcloud_labelpresent_", name, "true");
+            labels.set_label_with_sanitized_name("hcloud_label_", name, json_scalar_to_string(value));
+            labels.set_label_with_sanitized_name("hcloud_labelpresent_", name, "true");
         }
-        labels.into_target(
+        labels.into_target_group(
             join_host_port(&json_scalar_to_string(&server["public_net"]["ipv4"]["ip"]), self.port),
             "hetzner",
         )
@@ -124,7 +128,7 @@ impl Hetzner {
         let mut labels = MetaLabels::new(PREFIX);
         labels
             .set("role", "robot")
-            .set_from_json(
+            .set_labels_from_json_pointers(
                 server,
                 &[
                     ("server_id", "/server_number"),
@@ -149,7 +153,10 @@ impl Hetzner {
                 ),
             );
         }
-        labels.into_target(join_host_port(&json_scalar_to_string(&server["server_ip"]), self.port), "hetzner")
+        labels.into_target_group(
+            join_host_port(&json_scalar_to_string(&server["server_ip"]), self.port),
+            "hetzner",
+        )
     }
 }
 
@@ -157,7 +164,7 @@ impl Hetzner {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     async fn assert_targets(role: Role, label_selector: &str, want: &str) {
         let server = start_mock_service(&[
@@ -186,7 +193,7 @@ mod tests {
 
         let label_selector = label_selector.to_owned();
         let hetzner = Hetzner { server: server.url(""), role, port: 80, label_selector };
-        assert_eq!(discover_as_text(Kind::Hetzner(hetzner)).await.replace("hetzner_", ""), want);
+        assert_eq!(discover_and_format_targets(Kind::Hetzner(hetzner)).await.replace("hetzner_", ""), want);
     }
 
     #[tokio::test]

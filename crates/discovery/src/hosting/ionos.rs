@@ -24,16 +24,18 @@ pub struct Ionos {
 }
 
 impl Ionos {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_ionos_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let path = format!("cloudapi/v6/datacenters/{}/servers?depth=3", percent_encode(&self.datacenter_id));
         let response: Value = api.get_json(&format!("{}/{path}", self.server)).await?;
         let machines = response["items"].as_array().into_iter().flatten();
         Ok(machines
-            .filter_map(|machine| self.build_target(machine, &json_scalar_to_string(&response["id"])))
+            .filter_map(|machine| {
+                self.build_ionos_server_target(machine, &json_scalar_to_string(&response["id"]))
+            })
             .collect())
     }
 
-    fn build_target(&self, machine: &Value, servers_id: &str) -> Option<TargetGroup> {
+    fn build_ionos_server_target(&self, machine: &Value, servers_id: &str) -> Option<TargetGroup> {
         // Collect the server's IP addresses, with those of the last network interface first.
         let mut all_ips = Vec::new();
         let mut ips_by_nic = BTreeMap::<String, Vec<String>>::new();
@@ -47,7 +49,7 @@ impl Ionos {
 
         let mut labels = MetaLabels::new("__meta_ionos_server_");
         labels
-            .set_from_json(
+            .set_labels_from_json_pointers(
                 machine,
                 &[
                     ("id", "/id"),
@@ -66,9 +68,13 @@ impl Ionos {
             .set("ip", join_with_enclosing_separators(&all_ips, ","));
 
         for (name, addresses) in &ips_by_nic {
-            labels.set_sanitized("nic_ip_", name, join_with_enclosing_separators(addresses, ","));
+            labels.set_label_with_sanitized_name(
+                "nic_ip_",
+                name,
+                join_with_enclosing_separators(addresses, ","),
+            );
         }
-        Some(labels.into_target(address, "ionos"))
+        Some(labels.into_target_group(address, "ionos"))
     }
 }
 
@@ -76,7 +82,7 @@ impl Ionos {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
     async fn servers_are_discovered_with_their_network_interfaces() {
@@ -94,7 +100,7 @@ mod tests {
 
         let ionos = Kind::Ionos(Ionos { server: server.url(""), datacenter_id: "dc".into(), port: 80 });
         assert_eq!(
-            discover_as_text(ionos).await.replace("ionos_server_", ""),
+            discover_and_format_targets(ionos).await.replace("ionos_server_", ""),
             "10.0.0.1:80 availability_zone=ZONE_1 boot_image_id=img boot_volume_id=v cpu_family=INTEL id=s \
              ip=,10.0.0.1,192.0.2.1,192.0.2.2, lifecycle=AVAILABLE name=web nic_ip_my_nic=,10.0.0.1, \
              nic_ip_unnamed=,192.0.2.1,192.0.2.2, servers_id=dc/servers state=RUNNING type=ENTERPRISE\n"

@@ -24,12 +24,12 @@ pub struct Linode {
 }
 
 impl Linode {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_linode_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let machines = self.list_all_pages(api, "linode/instances").await?;
         let addresses = self.list_all_pages(api, "networking/ips").await?;
         let ranges = self.list_all_pages(api, "networking/ipv6/ranges").await?;
         let has_address = |machine: &&Value| machine["ipv4"].as_array().is_some_and(|ips| !ips.is_empty());
-        let target = |machine| self.build_target(machine, &addresses, &ranges);
+        let target = |machine| self.build_linode_instance_target(machine, &addresses, &ranges);
         Ok(machines.iter().filter(has_address).map(target).collect())
     }
 
@@ -49,7 +49,12 @@ impl Linode {
         Ok(items)
     }
 
-    fn build_target(&self, machine: &Value, addresses: &[Value], ranges: &[Value]) -> TargetGroup {
+    fn build_linode_instance_target(
+        &self,
+        machine: &Value,
+        addresses: &[Value],
+        ranges: &[Value],
+    ) -> TargetGroup {
         let find_address = |ip: &str| addresses.iter().find(|entry| entry["address"] == *ip);
         let reverse_dns = |entry: &Value| {
             Some(json_scalar_to_string(&entry["rdns"])).filter(|name| name != "null").unwrap_or_default()
@@ -90,7 +95,7 @@ impl Linode {
             })
             .collect();
 
-        labels.set_from_json(
+        labels.set_labels_from_json_pointers(
             machine,
             &[
                 ("instance_id", "/id"),
@@ -120,7 +125,7 @@ impl Linode {
                 labels.set(name, join_with_enclosing_separators(&list, &self.tag_separator));
             }
         }
-        labels.into_target(join_host_port(&public, self.port), "Linode")
+        labels.into_target_group(join_host_port(&public, self.port), "Linode")
     }
 }
 
@@ -128,7 +133,7 @@ impl Linode {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
     async fn instances_are_discovered_with_their_addresses() {
@@ -159,7 +164,7 @@ mod tests {
         let linode =
             Linode { server: server.url(""), region: "eu".into(), port: 80, tag_separator: ",".into() };
         assert_eq!(
-            discover_as_text(Kind::Linode(linode)).await.replace("linode_", ""),
+            discover_and_format_targets(Kind::Linode(linode)).await.replace("linode_", ""),
             "192.0.2.1:80 backups=enabled extra_ips=,192.0.2.3, gpus=0 hypervisor=kvm image=linode/debian13 instance_id=1 \
              instance_label=a ipv6_ranges=,2001:db8:1::/64, private_ipv4=10.0.0.1 public_ipv4=192.0.2.1 \
              public_ipv4_rdns=a.example public_ipv6=2001:db8::1 public_ipv6_rdns=six.example region=eu specs_disk_bytes=1048576 \

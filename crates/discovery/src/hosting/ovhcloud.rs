@@ -108,7 +108,7 @@ impl OvhCloud {
         let source = match self.service {
             Service::Vps => {
                 labels = MetaLabels::new("__meta_ovhcloud_vps_");
-                labels.set_from_json(
+                labels.set_labels_from_json_pointers(
                     machine,
                     &[
                         ("offer", "/model/offer"),
@@ -138,7 +138,7 @@ impl OvhCloud {
             }
             Service::DedicatedServer => {
                 labels = MetaLabels::new("__meta_ovhcloud_dedicated_server_");
-                labels.set_from_json(
+                labels.set_labels_from_json_pointers(
                     machine,
                     &[
                         ("state", "/state"),
@@ -161,8 +161,8 @@ impl OvhCloud {
         labels
             .set("ipv4", v4.unwrap_or_default())
             .set("ipv6", v6.unwrap_or_default())
-            .set_unprefixed("instance", json_scalar_to_string(&machine["name"]));
-        Some(labels.into_target(address, source))
+            .set_unprefixed_label("instance", json_scalar_to_string(&machine["name"]));
+        Some(labels.into_target_group(address, source))
     }
 }
 
@@ -170,7 +170,7 @@ impl OvhCloud {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     async fn assert_targets(service_kind: Service, want: &str) {
         let server = start_mock_service(&[
@@ -202,7 +202,7 @@ mod tests {
             application_secret: Secret::new("CANARY1"),
             consumer_key: Secret::new("user"),
         };
-        assert_eq!(discover_as_text(Kind::OvhCloud(ovh)).await.replace("ovhcloud_", ""), want);
+        assert_eq!(discover_and_format_targets(Kind::OvhCloud(ovh)).await.replace("ovhcloud_", ""), want);
 
         let requests = server.take_requests();
         assert_eq!(requests[1].header("x-ovh-timestamp"), "1700000000");

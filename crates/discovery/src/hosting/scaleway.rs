@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use http_client::api::{Api, ApiError, encode_query, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
-use super::{fetch_all_pages, set_list_label};
+use super::{fetch_all_pages, set_comma_separated_label};
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators};
 
@@ -131,7 +131,7 @@ impl Scaleway {
         private: &BTreeMap<String, String>,
     ) -> Option<TargetGroup> {
         let mut labels = MetaLabels::new("__meta_scaleway_instance_");
-        labels.set("region", self.region_of_zone()).set_from_json(
+        labels.set("region", self.region_of_zone()).set_labels_from_json_pointers(
             server,
             &[
                 ("boot_type", "/boot_type"),
@@ -156,7 +156,7 @@ impl Scaleway {
             ],
         );
 
-        set_list_label(&mut labels, "tags", &server["tags"]);
+        set_comma_separated_label(&mut labels, "tags", &server["tags"]);
         for (family, name) in [("inet", "public_ipv4_addresses"), ("inet6", "public_ipv6_addresses")] {
             let ips = server["public_ips"].as_array().into_iter().flatten();
             let ips: Vec<String> = ips
@@ -170,7 +170,7 @@ impl Scaleway {
 
         let public = &server["public_ip"];
         if public["family"] != "inet6" {
-            labels.set_from_json(public, &[("public_ipv4", "/address")]);
+            labels.set_labels_from_json_pointers(public, &[("public_ipv4", "/address")]);
         }
 
         let candidates = [
@@ -185,7 +185,7 @@ impl Scaleway {
             labels.set("private_ipv4", &**address);
             Some(address.clone())
         })?;
-        Some(labels.into_target(join_host_port(&address, self.port), "scaleway"))
+        Some(labels.into_target_group(join_host_port(&address, self.port), "scaleway"))
     }
 
     fn build_baremetal_target(
@@ -195,7 +195,7 @@ impl Scaleway {
         systems: &[Value],
     ) -> Option<TargetGroup> {
         let mut labels = MetaLabels::new("__meta_scaleway_baremetal_");
-        labels.set_from_json(
+        labels.set_labels_from_json_pointers(
             server,
             &[
                 ("id", "/id"),
@@ -207,13 +207,13 @@ impl Scaleway {
         );
 
         if let Some(offer) = offers.iter().find(|offer| offer["id"] == server["offer_id"]) {
-            labels.set_from_json(offer, &[("type", "/name")]);
+            labels.set_labels_from_json_pointers(offer, &[("type", "/name")]);
         }
         let system = &server["install"]["os_id"];
         if let Some(system) = systems.iter().find(|entry| !system.is_null() && entry["id"] == *system) {
-            labels.set_from_json(system, &[("os_name", "/name"), ("os_version", "/version")]);
+            labels.set_labels_from_json_pointers(system, &[("os_name", "/name"), ("os_version", "/version")]);
         }
-        set_list_label(&mut labels, "tags", &server["tags"]);
+        set_comma_separated_label(&mut labels, "tags", &server["tags"]);
 
         let first_ip = |version: &str| {
             let mut ips = server["ips"].as_array().into_iter().flatten();
@@ -224,7 +224,7 @@ impl Scaleway {
         let v6 = first_ip("IPv6");
         labels.set("public_ipv4", v4.clone().unwrap_or_default());
         labels.set("public_ipv6", v6.clone().unwrap_or_default());
-        Some(labels.into_target(join_host_port(&v4.or(v6)?, self.port), "scaleway"))
+        Some(labels.into_target_group(join_host_port(&v4.or(v6)?, self.port), "scaleway"))
     }
 }
 
@@ -232,7 +232,7 @@ impl Scaleway {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     const PAGES: &[(&str, &str)] = &[
         (
@@ -274,7 +274,10 @@ mod tests {
             tags_filter: vec!["a".into(), "b".into()],
             port: 80,
         };
-        assert_eq!(discover_as_text(Kind::Scaleway(scaleway)).await.replace("scaleway_", ""), want);
+        assert_eq!(
+            discover_and_format_targets(Kind::Scaleway(scaleway)).await.replace("scaleway_", ""),
+            want
+        );
     }
 
     #[tokio::test]

@@ -3,7 +3,7 @@
 use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
-use super::{set_list_label, take_page_items};
+use super::{set_comma_separated_label, take_page_items};
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
 
@@ -32,7 +32,9 @@ impl Vultr {
             let mut page: Value =
                 api.get_json(&format!("{}/v2/instances?per_page=100{cursor_param}", self.server)).await?;
             targets.extend(
-                take_page_items(&mut page, "instances").iter().map(|machine| self.build_target(machine)),
+                take_page_items(&mut page, "instances")
+                    .iter()
+                    .map(|machine| self.build_vultr_instance_target(machine)),
             );
             cursor = json_scalar_to_string(&page["meta"]["links"]["next"]);
             if cursor.is_empty() {
@@ -41,9 +43,9 @@ impl Vultr {
         }
     }
 
-    fn build_target(&self, machine: &Value) -> TargetGroup {
+    fn build_vultr_instance_target(&self, machine: &Value) -> TargetGroup {
         let mut labels = MetaLabels::new("__meta_vultr_instance_");
-        labels.set_from_json(
+        labels.set_labels_from_json_pointers(
             machine,
             &[
                 ("id", "/id"),
@@ -64,9 +66,12 @@ impl Vultr {
             ],
         );
 
-        set_list_label(&mut labels, "features", &machine["features"]);
-        set_list_label(&mut labels, "tags", &machine["tags"]);
-        labels.into_target(join_host_port(&json_scalar_to_string(&machine["main_ip"]), self.port), "Vultr")
+        set_comma_separated_label(&mut labels, "features", &machine["features"]);
+        set_comma_separated_label(&mut labels, "tags", &machine["tags"]);
+        labels.into_target_group(
+            join_host_port(&json_scalar_to_string(&machine["main_ip"]), self.port),
+            "Vultr",
+        )
     }
 }
 
@@ -74,7 +79,7 @@ impl Vultr {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
     async fn instances_are_discovered_across_pages() {
@@ -95,7 +100,7 @@ mod tests {
 
         let vultr = Kind::Vultr(Vultr { server: server.url(""), port: 80 });
         assert_eq!(
-            discover_as_text(vultr).await.replace("vultr_instance_", ""),
+            discover_and_format_targets(vultr).await.replace("vultr_instance_", ""),
             "192.0.2.1:80 allowed_bandwidth_gb=1000 disk_gb=25 features=,ipv6, hostname=h id=i label=l main_ip=192.0.2.1 \
              main_ipv6=2001:db8::1 os=Debian os_id=2136 plan=vc2 ram_mb=1024 region=fra server_status=ok tags=,a, vcpu_count=1\n\
              192.0.2.2:80 id=j main_ip=192.0.2.2\n"

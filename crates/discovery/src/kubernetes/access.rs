@@ -48,7 +48,7 @@ pub(super) struct Server {
 impl Access {
     /// Resolves the API server and its credentials, reading the kubeconfig or service account files
     /// if needed.
-    pub(super) fn resolve_server(&self) -> Result<Server, ApiError> {
+    pub(super) fn resolve_api_server(&self) -> Result<Server, ApiError> {
         match self {
             Self::Server { url, http } => Ok(Server {
                 url: url.expose().trim_end_matches('/').to_owned(),
@@ -258,7 +258,7 @@ mod tests {
         let credentials = Source::File(dir.path().join("token"));
         assert_eq!(server.http.auth, Auth::Header { kind: "Bearer".into(), credentials });
         assert_eq!(server.http.tls.ca, Some(Pem::File(dir.path().join("ca.crt"))));
-        let outside = Access::InCluster { service: None }.resolve_server().unwrap_err().to_string();
+        let outside = Access::InCluster { service: None }.resolve_api_server().unwrap_err().to_string();
         assert!(outside.contains("KUBERNETES_SERVICE_HOST"), "{outside}");
     }
 

@@ -38,7 +38,7 @@ pub(super) struct Cluster {
     watches: Mutex<HashMap<Resource, Weak<dyn Any + Send + Sync>>>,
 }
 
-/// A cache of objects whose watch runs until this value is dropped.
+/// A cache of Kubernetes objects, kept current by a watch that runs until this value is dropped.
 pub(super) struct WatchedObjects<T> {
     cache: Arc<ObjectCache<T>>,
     _task: JoinSet<()>,
@@ -46,32 +46,34 @@ pub(super) struct WatchedObjects<T> {
 
 struct ObjectCache<T> {
     objects: RwLock<Arc<Objects<T>>>,
-    /// The state of the initial list. Its subscribers are also notified of every change to the
-    /// objects.
+    /// The progress of the initial Kubernetes list request. Subscribers of this channel are also
+    /// notified whenever a cached object changes.
     state: watch::Sender<ListState>,
     health: SourceHealth,
 }
 
-/// The progress of the initial list request.
+/// The progress of the initial request that lists the Kubernetes objects of a watched resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ListState {
-    /// The initial list has not succeeded yet. Holds the number of failures so far.
+    /// The initial Kubernetes list request has not succeeded yet. Holds the number of failures so
+    /// far.
     Pending(u8),
-    /// The list request was forbidden or failed repeatedly. It is still retried, but discovery no
-    /// longer waits for it.
+    /// The Kubernetes list request was forbidden or failed repeatedly. It is still retried, but
+    /// discovery no longer waits for it.
     Failing,
-    /// The initial list has succeeded, so the cache has the objects.
+    /// The initial Kubernetes list request has succeeded, so the cache is populated.
     Listed,
 }
 
 impl ListState {
-    pub(super) fn is_listed_or_failing(&self) -> bool {
+    pub(super) fn is_initial_list_done_or_failing(&self) -> bool {
         !matches!(self, Self::Pending(_))
     }
 
-    /// Returns the list state after a failed request. A single failure does not justify continuing
-    /// without the objects, because the node that ran discovery before may have had them.
-    fn state_after_failure(self, error: &ApiError) -> Self {
+    /// Returns the next state after a Kubernetes list request has failed. Discovery keeps waiting
+    /// after a single failure, because the node that ran discovery before may have had the
+    /// Kubernetes objects.
+    fn state_after_failed_list_request(self, error: &ApiError) -> Self {
         match self {
             Self::Pending(failures @ ..2) if error.status() != Some(403) => Self::Pending(failures + 1),
             Self::Pending(_) | Self::Failing => Self::Failing,
@@ -83,18 +85,18 @@ impl ListState {
 impl Clusters {
     /// Returns the shared connection to the Kubernetes cluster of `access`, creating it if
     /// necessary.
-    pub(super) async fn get_or_create(
+    pub(super) async fn get_or_create_cluster_connection(
         &self,
         access: &Access,
         connection_context: &ConnectionContext,
         metrics: &Metrics,
     ) -> Result<Arc<Cluster>, ApiError> {
-        if let Some(cluster) = find_live_cluster(&self.entries.lock(), access) {
+        if let Some(cluster) = find_open_cluster_connection(&self.entries.lock(), access) {
             return Ok(cluster);
         }
 
         let owned_access = access.clone();
-        let server = tokio::task::spawn_blocking(move || owned_access.resolve_server()).await;
+        let server = tokio::task::spawn_blocking(move || owned_access.resolve_api_server()).await;
         let server = server.map_err(|error| ApiError::from_message(error.to_string()))??;
         let api = Arc::new(Api::new(&server.http, connection_context, TIMEOUT));
         let cluster = Arc::new(Cluster { server, api, metrics: metrics.clone(), watches: Mutex::default() });
@@ -102,7 +104,7 @@ impl Clusters {
         let mut entries = self.entries.lock();
         // Check again: another scrape job may have connected to the same cluster while the lock was
         // released.
-        if let Some(cluster) = find_live_cluster(&entries, access) {
+        if let Some(cluster) = find_open_cluster_connection(&entries, access) {
             return Ok(cluster);
         }
         entries.retain(|(_, cluster)| cluster.strong_count() > 0);
@@ -111,7 +113,10 @@ impl Clusters {
     }
 }
 
-fn find_live_cluster(entries: &[(Access, Weak<Cluster>)], access: &Access) -> Option<Arc<Cluster>> {
+fn find_open_cluster_connection(
+    entries: &[(Access, Weak<Cluster>)],
+    access: &Access,
+) -> Option<Arc<Cluster>> {
     entries.iter().filter(|(other, _)| other == access).find_map(|(_, cluster)| cluster.upgrade())
 }
 
@@ -128,7 +133,7 @@ impl Cluster {
 
     /// Returns the shared watch of `resource`, starting it if necessary. `role` is the value of the
     /// `role` label in metrics.
-    pub(super) fn watch_resource<T: Object + DeserializeOwned>(
+    pub(super) fn watch_kubernetes_resource<T: Object + DeserializeOwned>(
         &self,
         resource: Resource,
         role: &'static str,
@@ -154,17 +159,17 @@ impl Cluster {
         task.spawn(async move {
             let count_event = |event| metrics.kubernetes_events.get_or_create(&EventLabel { role, event }).inc();
             let on_failure = |error: &ApiError| {
-                task_cache.health.record_failure();
+                task_cache.health.record_discovery_failure();
                 metrics.kubernetes_failures.inc();
                 task_cache.state.send_if_modified(|state| {
-                    let next = state.state_after_failure(error);
+                    let next = state.state_after_failed_list_request(error);
                     std::mem::replace(state, next) != next
                 });
                 let resource = task_resource.plural;
                 let namespace = task_resource.namespace.as_deref();
                 tracing::error!(resource, namespace, %error, "failed to watch a Kubernetes resource; keeping its last known state");
             };
-            list_and_watch(&api, &url, &task_resource, |change| task_cache.apply_change(change, count_event), on_failure).await;
+            list_and_watch(&api, &url, &task_resource, |change| task_cache.apply_watch_event_to_cache(change, count_event), on_failure).await;
         });
 
         let watched = Arc::new(WatchedObjects { cache, _task: task });
@@ -178,15 +183,15 @@ impl Cluster {
 impl<T: Object> ObjectCache<T> {
     /// Applies a change to the cache. Subscribers are notified only if a field that discovery uses
     /// has changed.
-    fn apply_change(&self, change: Change<T>, count_event: impl Fn(&'static str) -> u64) {
-        self.health.record_success();
+    fn apply_watch_event_to_cache(&self, change: Change<T>, count_event: impl Fn(&'static str) -> u64) {
+        self.health.record_discovery_success();
         let mut objects = self.objects.write();
         let changed = match change {
             Change::Connected => false,
             Change::Listed(listed) => {
                 let mut relisted = Objects::new();
                 for object in listed {
-                    let key = object_key(&object);
+                    let key = kubernetes_object_cache_key(&object);
                     // Reuse unchanged objects, so that they are stored once even while a reader
                     // holds the old snapshot.
                     let existing = objects.get(&key).filter(|existing| ***existing == object).map(Arc::clone);
@@ -205,7 +210,7 @@ impl<T: Object> ObjectCache<T> {
                 !is_unchanged || *self.state.borrow() != ListState::Listed
             }
             Change::Put(object) => {
-                let key = object_key(&object);
+                let key = kubernetes_object_cache_key(&object);
                 let existing = objects.get(&key);
                 count_event(if existing.is_some() { "update" } else { "add" });
                 let changed = existing.is_none_or(|existing| **existing != object);
@@ -216,7 +221,7 @@ impl<T: Object> ObjectCache<T> {
             }
             Change::Deleted(object) => {
                 count_event("delete");
-                Arc::make_mut(&mut objects).remove(&object_key(&object)).is_some()
+                Arc::make_mut(&mut objects).remove(&kubernetes_object_cache_key(&object)).is_some()
             }
         };
 
@@ -228,8 +233,8 @@ impl<T: Object> ObjectCache<T> {
 }
 
 impl<T> WatchedObjects<T> {
-    /// Returns a snapshot of the cached objects.
-    pub(super) fn snapshot_objects(&self) -> Arc<Objects<T>> {
+    /// Returns a snapshot of the cached Kubernetes objects.
+    pub(super) fn cached_kubernetes_objects(&self) -> Arc<Objects<T>> {
         Arc::clone(&self.cache.objects.read())
     }
 }
@@ -237,31 +242,32 @@ impl<T> WatchedObjects<T> {
 /// A type-erased watch of Kubernetes objects of any kind.
 pub(super) trait AnyWatch: Send + Sync {
     /// Returns the health of the watch: whether the API server responds.
-    fn health(&self) -> SourceHealth;
+    fn api_server_health(&self) -> SourceHealth;
 
-    /// Returns a receiver of the list state that is notified of every change.
-    fn subscribe(&self) -> watch::Receiver<ListState>;
+    /// Returns a receiver that holds the progress of the initial Kubernetes list request, and is
+    /// notified of every change to the cache.
+    fn subscribe_to_cache_changes(&self) -> watch::Receiver<ListState>;
 
-    fn is_listed(&self) -> bool {
-        *self.subscribe().borrow() == ListState::Listed
+    fn has_initial_list_succeeded(&self) -> bool {
+        *self.subscribe_to_cache_changes().borrow() == ListState::Listed
     }
 }
 
 impl<T: Send + Sync> AnyWatch for WatchedObjects<T> {
-    fn health(&self) -> SourceHealth {
+    fn api_server_health(&self) -> SourceHealth {
         self.cache.health.clone()
     }
 
-    fn subscribe(&self) -> watch::Receiver<ListState> {
+    fn subscribe_to_cache_changes(&self) -> watch::Receiver<ListState> {
         self.cache.state.subscribe()
     }
 }
 
 /// Returns the cache key `namespace/name`.
-pub(super) fn cache_key(namespace: &str, name: &str) -> Arc<str> {
+pub(super) fn namespaced_name_key(namespace: &str, name: &str) -> Arc<str> {
     format!("{namespace}/{name}").into()
 }
 
-fn object_key<T: Object>(object: &T) -> Arc<str> {
-    cache_key(&object.metadata().namespace, &object.metadata().name)
+fn kubernetes_object_cache_key<T: Object>(object: &T) -> Arc<str> {
+    namespaced_name_key(&object.metadata().namespace, &object.metadata().name)
 }

@@ -95,7 +95,7 @@ impl Watch {
         let metrics = &context.metrics;
         let cluster = context
             .clusters
-            .get_or_create(access, &context.client.connection, metrics)
+            .get_or_create_cluster_connection(access, &context.client.connection, metrics)
             .await
             .map_err(|e| e.to_string())?;
 
@@ -104,7 +104,8 @@ impl Watch {
         groups.sort_unstable();
         groups.dedup();
         for group in groups {
-            let plurals = cluster.fetch_group_kinds(group).await.map_err(|error| error.to_string())?;
+            let plurals =
+                cluster.fetch_api_group_resources(group).await.map_err(|error| error.to_string())?;
             served_kinds.extend(kinds.iter().filter(|(kind_group, plural)| {
                 *kind_group == group && plurals.iter().any(|name| name == plural)
             }));
@@ -121,17 +122,19 @@ impl Watch {
             });
             (
                 (*version, *plural),
-                resources.map(|resource| cluster.watch_resource(resource, plural)).collect::<Vec<_>>(),
+                resources
+                    .map(|resource| cluster.watch_kubernetes_resource(resource, plural))
+                    .collect::<Vec<_>>(),
             )
         };
         let kinds: Vec<_> = served_kinds.into_iter().map(watch_kind).collect();
 
         let all_watches = kinds.iter().flat_map(|(_, watches)| watches);
-        let mut states: Vec<_> = all_watches.map(|watch| watch.subscribe()).collect();
+        let mut states: Vec<_> = all_watches.map(|watch| watch.subscribe_to_cache_changes()).collect();
         let listed = async {
             for state in &mut states {
                 // The wait cannot fail, because the channel's sender lives as long as the watch.
-                let _ = state.wait_for(ListState::is_listed_or_failing).await;
+                let _ = state.wait_for(ListState::is_initial_list_done_or_failing).await;
             }
         };
 
@@ -143,12 +146,12 @@ impl Watch {
     }
 
     /// Returns the requested kinds that the cluster serves.
-    pub fn served_kinds(&self) -> Vec<Kind> {
+    pub fn served_kubernetes_kinds(&self) -> Vec<Kind> {
         self.kinds.iter().map(|(kind, _)| *kind).collect()
     }
 
     /// Waits until an object may have changed. Never returns if nothing is watched.
-    pub async fn wait_for_change(&mut self) {
+    pub async fn wait_for_object_change(&mut self) {
         if self.states.is_empty() {
             return std::future::pending().await;
         }
@@ -160,7 +163,7 @@ impl Watch {
     pub fn snapshot_objects(&self) -> Vec<(Kind, CustomObject)> {
         let mut snapshot = Vec::new();
         for (kind, watches) in &self.kinds {
-            for objects in watches.iter().map(|watch| watch.snapshot_objects()) {
+            for objects in watches.iter().map(|watch| watch.cached_kubernetes_objects()) {
                 snapshot.extend(objects.values().map(|object| {
                     let CachedObject { metadata, spec } = &**object;
                     let namespace = metadata.namespace.to_string();
@@ -214,7 +217,7 @@ impl Watch {
 impl Cluster {
     /// Fetches the plural names of the kinds in `group` (`group/version`). Returns an empty list if
     /// the cluster does not serve the group.
-    async fn fetch_group_kinds(&self, group: &str) -> Result<Vec<String>, ApiError> {
+    async fn fetch_api_group_resources(&self, group: &str) -> Result<Vec<String>, ApiError> {
         #[derive(Deserialize)]
         struct Named {
             name: String,

@@ -6,7 +6,7 @@ mod endpoints;
 
 use std::sync::Arc;
 
-use super::cache::{Objects, cache_key};
+use super::cache::{Objects, namespaced_name_key};
 use super::objects::{EndpointSlice, Endpoints, Ingress, Metadata, MetadataOnly, Node, Pairs, Pod, Service};
 use super::{Attach, Role};
 use crate::config::TargetGroup;
@@ -14,7 +14,7 @@ use crate::meta_labels::{LabelNameInterner, MetaLabels, join_host_port, sanitize
 
 const PREFIX: &str = "__meta_kubernetes_";
 
-/// A snapshot of the objects of one kind, from one or more namespaces.
+/// A snapshot of the Kubernetes objects of one kind, from one or more namespaces.
 pub(super) struct View<T>(pub(super) Vec<Arc<Objects<T>>>);
 
 impl<T> View<T> {
@@ -23,7 +23,7 @@ impl<T> View<T> {
     }
 
     fn get(&self, namespace: &str, name: &str) -> Option<&T> {
-        let key = cache_key(namespace, name);
+        let key = namespaced_name_key(namespace, name);
         self.0.iter().find_map(|objects| objects.get(&key)).map(|object| &**object)
     }
 }
@@ -80,7 +80,7 @@ impl Views {
         common.set("namespace", &*pod.metadata.namespace);
         self.attach_node_metadata(&mut common, Some(&pod.spec.node_name));
         self.attach_namespace_metadata(&mut common, &pod.metadata.namespace);
-        common.share_with_clones();
+        common.share_labels_with_clones();
 
         let source = format!("pod/{}/{}", pod.metadata.namespace, pod.metadata.name);
         let containers = [
@@ -100,7 +100,7 @@ impl Views {
                 if container.ports.is_empty() {
                     // The container declares no port, so its target has none. Users can add one by
                     // relabelling.
-                    targets.push(labels.into_target(&*pod.status.pod_ip, &source));
+                    targets.push(labels.into_target_group(&*pod.status.pod_ip, &source));
                     continue;
                 }
                 for port in &container.ports {
@@ -110,21 +110,21 @@ impl Views {
                         .set("pod_container_port_number", port.container_port.to_string())
                         .set("pod_container_port_protocol", &*port.protocol);
                     let address = join_host_port(&pod.status.pod_ip, port.container_port);
-                    targets.push(labels.into_target(address, &source));
+                    targets.push(labels.into_target_group(address, &source));
                 }
             }
         }
     }
 
     /// Returns an empty label set that uses the shared name interner.
-    fn new_labels(&self) -> MetaLabels {
+    fn empty_meta_labels(&self) -> MetaLabels {
         MetaLabels::with_interner(PREFIX, &self.interner)
     }
 
     /// Returns the labels common to all targets of a pod, including endpoints that refer to the
     /// pod.
     fn pod_labels(&self, pod: &Pod) -> MetaLabels {
-        let mut labels = self.new_labels();
+        let mut labels = self.empty_meta_labels();
         labels
             .set("pod_ip", &*pod.status.pod_ip)
             .set("pod_ready", pod.status.ready.as_deref().unwrap_or("unknown").to_ascii_lowercase())
@@ -132,7 +132,7 @@ impl Views {
             .set("pod_node_name", &*pod.spec.node_name)
             .set("pod_host_ip", &*pod.status.host_ip)
             .set("pod_uid", &*pod.metadata.uid);
-        add_metadata(&mut labels, &pod.metadata, "pod");
+        add_object_metadata_labels(&mut labels, &pod.metadata, "pod");
 
         let Some(owner) = &pod.metadata.controller else { return labels };
         labels.set("pod_controller_kind", &*owner.kind).set("pod_controller_name", &*owner.name);
@@ -168,7 +168,7 @@ impl Views {
         let Metadata { namespace, name, .. } = &service.metadata;
         let mut common = self.service_labels(service);
         self.attach_namespace_metadata(&mut common, namespace);
-        common.share_with_clones();
+        common.share_labels_with_clones();
 
         for port in &service.spec.ports {
             let mut labels = common.clone();
@@ -192,17 +192,17 @@ impl Views {
                 );
             }
             let address = format!("{name}.{namespace}.svc:{}", port.port);
-            targets.push(labels.into_target(address, format!("svc/{namespace}/{name}")));
+            targets.push(labels.into_target_group(address, format!("svc/{namespace}/{name}")));
         }
     }
 
     fn add_ingress_targets(&self, ingress: &Ingress, targets: &mut Vec<TargetGroup>) {
         let Metadata { namespace, name, .. } = &ingress.metadata;
-        let mut common = self.new_labels();
+        let mut common = self.empty_meta_labels();
         common.set("namespace", &**namespace).set("ingress_class_name", &*ingress.spec.ingress_class_name);
-        add_metadata(&mut common, &ingress.metadata, "ingress");
+        add_object_metadata_labels(&mut common, &ingress.metadata, "ingress");
         self.attach_namespace_metadata(&mut common, namespace);
-        common.share_with_clones();
+        common.share_labels_with_clones();
 
         for rule in &ingress.spec.rules {
             let mut hosts = ingress.spec.tls.iter().flat_map(|tls| &tls.hosts);
@@ -218,22 +218,22 @@ impl Views {
                     .set("ingress_scheme", scheme)
                     .set("ingress_host", &*rule.host)
                     .set("ingress_path", if path.is_empty() { "/" } else { path });
-                targets.push(labels.into_target(&*rule.host, format!("ingress/{namespace}/{name}")));
+                targets.push(labels.into_target_group(&*rule.host, format!("ingress/{namespace}/{name}")));
             }
         }
     }
 
     fn service_labels(&self, service: &Service) -> MetaLabels {
-        let mut labels = self.new_labels();
+        let mut labels = self.empty_meta_labels();
         labels.set("namespace", &*service.metadata.namespace);
-        add_metadata(&mut labels, &service.metadata, "service");
+        add_object_metadata_labels(&mut labels, &service.metadata, "service");
         labels
     }
 
     /// Adds the metadata of the node `name`, if `attach_metadata` requests it.
     fn attach_node_metadata(&self, labels: &mut MetaLabels, name: Option<&str>) {
         if let Some(node) = name.filter(|_| self.attach.node).and_then(|name| self.nodes.get("", name)) {
-            add_metadata(labels, &node.metadata, "node");
+            add_object_metadata_labels(labels, &node.metadata, "node");
         }
     }
 
@@ -245,8 +245,8 @@ impl Views {
     }
 }
 
-/// Adds an object's name, labels and annotations.
-fn add_metadata(labels: &mut MetaLabels, metadata: &Metadata, role: &str) {
+/// Adds a Kubernetes object's name, labels and annotations as meta labels.
+fn add_object_metadata_labels(labels: &mut MetaLabels, metadata: &Metadata, role: &str) {
     labels.set(&format!("{role}_name"), &*metadata.name);
     add_labels_and_annotations(labels, metadata, role);
 }
@@ -268,7 +268,7 @@ fn build_node_target(node: &Node) -> Option<TargetGroup> {
         let name = sanitize_label_name(&condition.kind.to_ascii_lowercase());
         labels.set(&format!("node_condition_{name}"), condition.status.to_ascii_lowercase());
     }
-    add_metadata(&mut labels, &node.metadata, "node");
+    add_object_metadata_labels(&mut labels, &node.metadata, "node");
 
     let find_address = |kind: &str| node.status.addresses.iter().find(|address| &*address.kind == kind);
     let preferred_types =
@@ -282,9 +282,14 @@ fn build_node_target(node: &Node) -> Option<TargetGroup> {
     for address in node.status.addresses.iter().rev() {
         labels.set(&format!("node_address_{}", sanitize_label_name(&address.kind)), &*address.address);
     }
-    labels.set_unprefixed("instance", &*node.metadata.name);
+    labels.set_unprefixed_label("instance", &*node.metadata.name);
     let port = node.status.daemon_endpoints.kubelet_endpoint.port;
-    Some(labels.into_target(join_host_port(&address.address, port), format!("node/{}", node.metadata.name)))
+    Some(
+        labels.into_target_group(
+            join_host_port(&address.address, port),
+            format!("node/{}", node.metadata.name),
+        ),
+    )
 }
 
 /// Whether the TLS host `pattern`, which may begin with `*.`, matches `host`.

@@ -55,14 +55,14 @@ impl MockApiServer {
         Self { server, state, events }
     }
 
-    fn update_state(&self, change: impl FnOnce(&mut State)) {
+    fn update_state_and_wake_watches(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state.lock());
         self.events.send_modify(|count| *count += 1);
     }
 
     /// Creates or replaces an object of the kind at `path` (`/api/v1/pods`).
     pub(super) fn put_object(&self, path: &str, object: Value) {
-        self.update_state(|state| {
+        self.update_state_and_wake_watches(|state| {
             state.version += 1;
             let mut object = object;
             object["metadata"]["resourceVersion"] = json!(state.version.to_string());
@@ -75,7 +75,7 @@ impl MockApiServer {
 
     /// Deletes the object with the key `name` (`namespace/name`) from the kind at `path`.
     pub(super) fn delete_object(&self, path: &str, name: &str) {
-        self.update_state(|state| {
+        self.update_state_and_wake_watches(|state| {
             state.version += 1;
             let mut object = state.objects.get_mut(path).unwrap().remove(name).unwrap();
             object["metadata"]["resourceVersion"] = json!(state.version.to_string());
@@ -86,7 +86,7 @@ impl MockApiServer {
     /// Expires all versions so far, as an API server does after a few minutes, and closes all
     /// watches.
     pub(super) fn expire_versions(&self) {
-        self.update_state(|state| {
+        self.update_state_and_wake_watches(|state| {
             state.log.clear();
             state.version += 1;
             state.oldest_version = state.version;
@@ -96,29 +96,31 @@ impl MockApiServer {
 
     /// Closes all open watch streams.
     pub(super) fn close_watches(&self) {
-        self.update_state(|state| state.watch_generation += 1);
+        self.update_state_and_wake_watches(|state| state.watch_generation += 1);
     }
 
     /// Rejects every request with `status`. `None` restores normal responses.
     pub(super) fn reject_all(&self, status: Option<u16>) {
-        self.update_state(|state| state.reject_all_status = status);
+        self.update_state_and_wake_watches(|state| state.reject_all_status = status);
     }
 
     /// Rejects requests whose URI contains the rule's text with the rule's status. `None` removes
     /// the rule.
-    pub(super) fn reject_matching(&self, rule: Option<(&str, u16)>) {
-        self.update_state(|state| state.reject_rule = rule.map(|(text, status)| (text.to_owned(), status)));
+    pub(super) fn reject_requests_matching_uri(&self, rule: Option<(&str, u16)>) {
+        self.update_state_and_wake_watches(|state| {
+            state.reject_rule = rule.map(|(text, status)| (text.to_owned(), status))
+        });
     }
 
     /// Makes watches that start from the current resource version get only `body` as their
     /// response.
     pub(super) fn set_fixed_watch_response(&self, body: &'static str) {
-        self.update_state(|state| state.fixed_watch_response = Some((state.version, body)));
+        self.update_state_and_wake_watches(|state| state.fixed_watch_response = Some((state.version, body)));
     }
 
     /// Sets the maximum number of objects in a page.
     pub(super) fn set_page_size(&self, page_size: usize) {
-        self.update_state(|state| state.page_size = page_size);
+        self.update_state_and_wake_watches(|state| state.page_size = page_size);
     }
 }
 

@@ -22,7 +22,7 @@ pub struct ApiClient {
 impl ApiClient {
     /// Creates a client and reads its credentials, without sending a request.
     pub fn new(access: &Access) -> Result<Self, ApiError> {
-        let server = access.resolve_server()?;
+        let server = access.resolve_api_server()?;
         let connection_context = ConnectionContext {
             firewall: http_client::Firewall::default(),
             user_agent: http_client::user_agent("isobar"),
@@ -48,7 +48,7 @@ impl ApiClient {
     }
 
     /// Creates `object` in the collection at `path`. Returns false if its name is taken.
-    pub async fn create_object(&self, path: &str, object: &Value) -> Result<bool, ApiError> {
+    pub async fn create_kubernetes_object(&self, path: &str, object: &Value) -> Result<bool, ApiError> {
         let request = Request::post(format!("{}{path}", self.url), "application/json", object.to_string());
         match self.api.send(request).await {
             Err(error) if error.status() == Some(409) => Ok(false),

@@ -25,7 +25,7 @@ fn kubernetes_config(mock: &MockApiServer, role: Role) -> Kubernetes {
     }
 }
 
-/// A discovery source under test, which runs until it is dropped.
+/// A Kubernetes service discovery under test, which runs until it is dropped.
 struct RunningSource {
     updates: mpsc::Receiver<Update>,
     stop: CancellationToken,
@@ -229,7 +229,7 @@ async fn a_failed_watch_causes_a_relist() {
         mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
         match body {
             Some(body) => mock.set_fixed_watch_response(body),
-            None => mock.reject_matching(Some(("watch=true", 500))),
+            None => mock.reject_requests_matching_uri(Some(("watch=true", 500))),
         }
         let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
         running.wait_for_targets("10.0.0.1:80").await;
@@ -254,7 +254,7 @@ async fn a_forbidden_namespace_does_not_hide_the_others() {
 
     // Forbid listing the services of one namespace. Its endpoints must then yield no targets,
     // because they would lack the service labels that relabelling selects by.
-    mock.reject_matching(Some(("/namespaces/closed/services", 403)));
+    mock.reject_requests_matching_uri(Some(("/namespaces/closed/services", 403)));
     let config = Kubernetes {
         namespaces: vec!["open".into(), "closed".into()],
         ..kubernetes_config(&mock, Role::Endpoints)
@@ -263,7 +263,7 @@ async fn a_forbidden_namespace_does_not_hide_the_others() {
     running.wait_for_targets("10.0.0.2:80").await;
     assert!(running.context.metrics.kubernetes_failures.get() > 0);
 
-    mock.reject_matching(None);
+    mock.reject_requests_matching_uri(None);
     running.wait_for_targets("10.0.0.1:80 10.0.0.2:80").await;
 }
 
@@ -271,14 +271,14 @@ async fn a_forbidden_namespace_does_not_hide_the_others() {
 async fn no_empty_target_list_is_sent_while_list_requests_fail() {
     let mock = MockApiServer::start().await;
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
-    mock.reject_matching(Some(("/pods", 403)));
+    mock.reject_requests_matching_uri(Some(("/pods", 403)));
     let config = Kubernetes { namespaces: vec!["a".into()], ..kubernetes_config(&mock, Role::Pod) };
     let mut running = RunningSource::start(config, &Context::for_tests());
 
     while running.context.metrics.kubernetes_failures.get() < 2 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    mock.reject_matching(None);
+    mock.reject_requests_matching_uri(None);
     assert_eq!(running.updates.recv().await.unwrap().groups.len(), 1);
 }
 
@@ -301,7 +301,7 @@ async fn custom_object_watches_skip_forbidden_namespaces_and_treat_an_empty_name
             json!({"metadata": {"namespace": namespace, "name": "x"}}),
         );
     }
-    mock.reject_matching(Some(("/namespaces/closed/", 403)));
+    mock.reject_requests_matching_uri(Some(("/namespaces/closed/", 403)));
 
     let context = Context::for_tests();
     let access = kubernetes_config(&mock, Role::Pod).access;

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::refresh::Kind;
-use crate::refresh::tests::discover_as_text;
+use crate::refresh::tests::discover_and_format_targets;
 
 const FIRST_PAGE: &str = r#"{"servers": [
     {"id": "s1", "name": "a", "status": "ACTIVE", "tenant_id": "p", "user_id": "u", "flavor": {"original_name": "m1"},
@@ -79,7 +79,10 @@ async fn assert_role_discovers_targets(role: Role, expected: &str) {
         all_tenants: false,
         availability: "public".into(),
     };
-    assert_eq!(discover_as_text(Kind::OpenStack(openstack)).await.replace("openstack_", ""), expected);
+    assert_eq!(
+        discover_and_format_targets(Kind::OpenStack(openstack)).await.replace("openstack_", ""),
+        expected
+    );
 }
 
 #[tokio::test]

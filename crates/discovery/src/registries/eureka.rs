@@ -17,7 +17,7 @@ pub struct Eureka {
 }
 
 impl Eureka {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_eureka_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let url = format!("{}/apps", self.server.expose().trim_end_matches('/'));
         let page = api.send(Request::get(url).with_accept("application/xml")).await?;
         let apps = xml::parse(&String::from_utf8_lossy(&page.body));
@@ -26,7 +26,7 @@ impl Eureka {
             let name = json_scalar_to_string(&app["name"]);
             elements_at(app, "/instance")
                 .iter()
-                .map(move |instance| build_target(instance, &name))
+                .map(move |instance| build_eureka_instance_target(instance, &name))
                 .collect::<Vec<_>>()
         };
         Ok(elements_at(&apps, "/application").iter().flat_map(app_targets).collect())
@@ -34,13 +34,13 @@ impl Eureka {
 }
 
 /// Returns the text of an XML element, with or without attributes.
-fn element_text(element: &Value) -> String {
+fn xml_element_text(element: &Value) -> String {
     json_scalar_to_string(element.get("$").unwrap_or(element))
 }
 
-fn build_target(instance: &Value, app: &str) -> TargetGroup {
+fn build_eureka_instance_target(instance: &Value, app: &str) -> TargetGroup {
     let mut labels = MetaLabels::new("__meta_eureka_app_");
-    labels.set("name", app).set_from_json(
+    labels.set("name", app).set_labels_from_json_pointers(
         instance,
         &[
             ("instance_hostname", "/hostName"),
@@ -60,7 +60,7 @@ fn build_target(instance: &Value, app: &str) -> TargetGroup {
     labels.set("instance_country_id", if country.is_empty() { "0".to_owned() } else { country });
     for (element, name) in [("port", "instance_port"), ("securePort", "instance_secure_port")] {
         if let Some(port) = instance.get(element) {
-            labels.set(name, element_text(port));
+            labels.set(name, xml_element_text(port));
             let enabled = json_scalar_to_string(&port["@enabled"]).eq_ignore_ascii_case("true");
             labels.set(&format!("{name}_enabled"), enabled.to_string());
         }
@@ -74,20 +74,20 @@ fn build_target(instance: &Value, app: &str) -> TargetGroup {
         for (key, value) in
             entries.as_object().into_iter().flatten().filter(|(key, _)| !key.starts_with(['@', '$']))
         {
-            labels.set_sanitized(name_prefix, key, element_text(value));
+            labels.set_label_with_sanitized_name(name_prefix, key, xml_element_text(value));
         }
     }
 
-    labels.set_unprefixed("instance", json_scalar_to_string(&instance["instanceId"]));
-    let port = instance.get("port").map_or_else(|| "80".to_owned(), element_text);
-    labels.into_target(join_host_port(&json_scalar_to_string(&instance["hostName"]), port), "eureka")
+    labels.set_unprefixed_label("instance", json_scalar_to_string(&instance["instanceId"]));
+    let port = instance.get("port").map_or_else(|| "80".to_owned(), xml_element_text);
+    labels.into_target_group(join_host_port(&json_scalar_to_string(&instance["hostName"]), port), "eureka")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
     async fn eureka_instances_are_discovered() {
@@ -106,7 +106,7 @@ mod tests {
 
         let eureka = Kind::Eureka(Eureka { server: Secret::new(server.url("/eureka/")) });
         assert_eq!(
-            discover_as_text(eureka).await.replace("eureka_app_", ""),
+            discover_and_format_targets(eureka).await.replace("eureka_app_", ""),
             "a.example:8080 instance_country_id=1 instance_datacenterinfo_name=MyOwn instance_hostname=a.example instance_id=web:1 \
              instance_ip_addr=10.0.0.1 instance_metadata_management_port=8090 instance_port=8080 instance_port_enabled=true \
              instance_secure_port=443 instance_secure_port_enabled=false instance_status=UP name=WEB instance=web:1\n\

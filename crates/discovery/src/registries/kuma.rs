@@ -48,25 +48,25 @@ impl Kuma {
             .as_array()
             .into_iter()
             .flatten()
-            .flat_map(build_assignment_targets)
+            .flat_map(build_kuma_target_groups)
             .collect())
     }
 }
 
-fn build_assignment_targets(assignment: &Value) -> Vec<TargetGroup> {
+fn build_kuma_target_groups(assignment: &Value) -> Vec<TargetGroup> {
     let target = |target: &Value| {
         let mut labels = MetaLabels::new("__meta_kuma_");
         labels
-            .set_from_map("label_", &target["labels"])
-            .set_from_map("label_", &assignment["labels"])
-            .set_from_json(assignment, &[("mesh", "/mesh"), ("service", "/service")])
-            .set_from_json(target, &[("dataplane", "/name")]);
+            .set_labels_from_json_map("label_", &target["labels"])
+            .set_labels_from_json_map("label_", &assignment["labels"])
+            .set_labels_from_json_pointers(assignment, &[("mesh", "/mesh"), ("service", "/service")])
+            .set_labels_from_json_pointers(target, &[("dataplane", "/name")]);
         let path = target.get("metrics_path").or(target.get("metricsPath"));
         labels
-            .set_unprefixed("instance", json_scalar_to_string(&target["name"]))
-            .set_unprefixed("__scheme__", json_scalar_to_string(&target["scheme"]))
-            .set_unprefixed("__metrics_path__", path.map(json_scalar_to_string).unwrap_or_default());
-        labels.into_target(json_scalar_to_string(&target["address"]), "kuma")
+            .set_unprefixed_label("instance", json_scalar_to_string(&target["name"]))
+            .set_unprefixed_label("__scheme__", json_scalar_to_string(&target["scheme"]))
+            .set_unprefixed_label("__metrics_path__", path.map(json_scalar_to_string).unwrap_or_default());
+        labels.into_target_group(json_scalar_to_string(&target["address"]), "kuma")
     };
     assignment["targets"].as_array().into_iter().flatten().map(target).collect()
 }
@@ -75,7 +75,7 @@ fn build_assignment_targets(assignment: &Value) -> Vec<TargetGroup> {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
     async fn kuma_data_planes_are_discovered() {
@@ -98,10 +98,10 @@ mod tests {
         };
 
         assert_eq!(
-            discover_as_text(kuma("")).await,
+            discover_and_format_targets(kuma("")).await,
             "10.0.0.1:1234 kuma_dataplane=web-1 kuma_label_kuma_io_zone=z kuma_label_v=1 kuma_mesh=default kuma_service=web \
              __metrics_path__=/m __scheme__=http instance=web-1\n"
         );
-        assert!(discover_as_text(kuma("/other")).await.contains("instead of assignments"));
+        assert!(discover_and_format_targets(kuma("/other")).await.contains("instead of assignments"));
     }
 }

@@ -55,8 +55,8 @@ fn json_array_items(value: &Value) -> &[Value] {
 fn build_app_targets(app: &Value) -> Vec<TargetGroup> {
     let mut app_labels = MetaLabels::new("__meta_marathon_");
     app_labels
-        .set_from_json(app, &[("app", "/id"), ("image", "/container/docker/image")])
-        .set_from_map("app_label_", &app["labels"]);
+        .set_labels_from_json_pointers(app, &[("app", "/id"), ("image", "/container/docker/image")])
+        .set_labels_from_json_map("app_label_", &app["labels"]);
 
     let uses_container_network = app["networks"][0]["mode"] == "container";
     let mappings = [&app["container"]["portMappings"], &app["container"]["docker"]["portMappings"]];
@@ -88,12 +88,14 @@ fn build_app_targets(app: &Value) -> Vec<TargetGroup> {
             let assigned_port =
                 task_ports.get(i).filter(|_| task_ports.len() == count).and_then(Value::as_u64);
             let mut labels = app_labels.clone();
-            labels.set_from_json(task, &[("task", "/id")]).set("port_index", i.to_string());
+            labels.set_labels_from_json_pointers(task, &[("task", "/id")]).set("port_index", i.to_string());
             if let Some(port_spec) = port_specs.get(i) {
-                labels.set_from_map(label_prefix, &port_spec["labels"]);
+                labels.set_labels_from_json_map(label_prefix, &port_spec["labels"]);
             }
             let port = fixed_port.or(assigned_port).unwrap_or(0);
-            targets.push(labels.into_target(join_host_port(&host, port), json_scalar_to_string(&app["id"])));
+            targets.push(
+                labels.into_target_group(join_host_port(&host, port), json_scalar_to_string(&app["id"])),
+            );
         }
     }
     targets
@@ -105,7 +107,7 @@ mod tests {
 
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
     async fn marathon_tasks_yield_one_target_per_app_port() {
@@ -126,7 +128,7 @@ mod tests {
         let marathon = Marathon { servers: vec![server.url("/gone"), server.url("/")], token };
         let host = "marathon_app=/host marathon_app_label_team_a=t marathon_image=web:1";
         assert_eq!(
-            discover_as_text(Kind::Marathon(marathon)).await,
+            discover_and_format_targets(Kind::Marathon(marathon)).await,
             format!(
                 "a:31000 {host} marathon_port_definition_label_prometheus=yes marathon_port_index=0 marathon_task=t1\n\
                  a:31001 {host} marathon_port_index=1 marathon_task=t1\n\

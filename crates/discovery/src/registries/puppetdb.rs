@@ -6,7 +6,7 @@ use http_client::api::{Api, ApiError, Request, json_scalar_to_string};
 use model::number::format_float_g;
 use serde_json::{Map, Value, json};
 
-use super::super::hosting::set_list_label;
+use super::super::hosting::set_comma_separated_label;
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port, sanitize_label_name};
 
@@ -24,16 +24,16 @@ pub struct PuppetDb {
 }
 
 impl PuppetDb {
-    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_puppetdb_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let url = format!("{}/pdb/query/v4", self.url.expose().trim_end_matches('/'));
         let body = json!({"query": self.query}).to_string();
         let resources: Vec<Value> = api.send_for_json(Request::post(url, "application/json", body)).await?;
-        Ok(resources.iter().map(|resource| self.build_target(resource)).collect())
+        Ok(resources.iter().map(|resource| self.build_target_from_resource(resource)).collect())
     }
 
-    fn build_target(&self, resource: &Value) -> TargetGroup {
+    fn build_target_from_resource(&self, resource: &Value) -> TargetGroup {
         let mut labels = MetaLabels::new("__meta_puppetdb_");
-        labels.set("query", &*self.query).set_from_json(
+        labels.set("query", &*self.query).set_labels_from_json_pointers(
             resource,
             &[
                 ("certname", "/certname"),
@@ -46,25 +46,27 @@ impl PuppetDb {
             ],
         );
 
-        set_list_label(&mut labels, "tags", &resource["tags"]);
+        set_comma_separated_label(&mut labels, "tags", &resource["tags"]);
         if let Some(parameters) = resource["parameters"].as_object().filter(|_| self.include_parameters) {
-            add_parameter_labels(&mut labels, "parameter_", parameters);
+            add_puppet_parameter_labels(&mut labels, "parameter_", parameters);
         }
-        labels
-            .into_target(join_host_port(&json_scalar_to_string(&resource["certname"]), self.port), "puppetdb")
+        labels.into_target_group(
+            join_host_port(&json_scalar_to_string(&resource["certname"]), self.port),
+            "puppetdb",
+        )
     }
 }
 
-fn add_parameter_labels(labels: &mut MetaLabels, name_prefix: &str, parameters: &Map<String, Value>) {
+fn add_puppet_parameter_labels(labels: &mut MetaLabels, name_prefix: &str, parameters: &Map<String, Value>) {
     for (name, value) in parameters {
         let name = format!("{name_prefix}{}", sanitize_label_name(name));
         match value {
-            Value::Object(inner) => add_parameter_labels(labels, &format!("{name}_"), inner),
+            Value::Object(inner) => add_puppet_parameter_labels(labels, &format!("{name}_"), inner),
             Value::Array(items) => {
-                labels.set(&name, items.iter().map(format_parameter).collect::<Vec<_>>().join(","));
+                labels.set(&name, items.iter().map(format_puppet_parameter).collect::<Vec<_>>().join(","));
             }
             value => {
-                labels.set(&name, format_parameter(value));
+                labels.set(&name, format_puppet_parameter(value));
             }
         }
     }
@@ -72,7 +74,7 @@ fn add_parameter_labels(labels: &mut MetaLabels, name_prefix: &str, parameters: 
 
 /// Formats the value of a Puppet resource parameter as a label value. Numbers are formatted as in
 /// Go.
-fn format_parameter(value: &Value) -> String {
+fn format_puppet_parameter(value: &Value) -> String {
     value.as_f64().map_or_else(|| json_scalar_to_string(value), format_float_g)
 }
 
@@ -80,7 +82,7 @@ fn format_parameter(value: &Value) -> String {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
     async fn puppetdb_resources_are_discovered_with_optional_parameter_labels() {
@@ -95,7 +97,7 @@ mod tests {
         let discover = |include_parameters| {
             let url = Secret::new(server.url("/db/"));
             let query = "resources { }".to_owned();
-            discover_as_text(Kind::PuppetDb(PuppetDb { url, query, include_parameters, port: 80 }))
+            discover_and_format_targets(Kind::PuppetDb(PuppetDb { url, query, include_parameters, port: 80 }))
         };
         let prefix = "a.example:80 puppetdb_certname=a.example puppetdb_environment=prod puppetdb_exported=false puppetdb_file=/site.pp";
         let suffix = " puppetdb_query=resources { } puppetdb_resource=49af puppetdb_tags=,x,y, puppetdb_title=Exporter puppetdb_type=Class\n";

@@ -4,7 +4,7 @@
 use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
-use super::super::hosting::set_list_label;
+use super::super::hosting::set_comma_separated_label;
 use crate::config::TargetGroup;
 use crate::meta_labels::MetaLabels;
 
@@ -41,17 +41,17 @@ impl Triton {
             let mut labels = MetaLabels::new("__meta_triton_");
             labels
                 .set("machine_id", json_scalar_to_string(&machine[id_key]))
-                .set_from_json(machine, &[("machine_alias", alias_pointer)]);
+                .set_labels_from_json_pointers(machine, &[("machine_alias", alias_pointer)]);
             if !self.compute_nodes {
                 let table = [
                     ("machine_brand", "/vm_brand"),
                     ("machine_image", "/vm_image_uuid"),
                     ("server_id", "/server_uuid"),
                 ];
-                labels.set_from_json(machine, &table);
-                set_list_label(&mut labels, "groups", &machine["groups"]);
+                labels.set_labels_from_json_pointers(machine, &table);
+                set_comma_separated_label(&mut labels, "groups", &machine["groups"]);
             }
-            labels.into_target(
+            labels.into_target_group(
                 format!("{}.{}:{}", json_scalar_to_string(&machine[id_key]), self.dns_suffix, self.port),
                 "triton",
             )
@@ -65,7 +65,7 @@ impl Triton {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{discover_as_text, start_mock_service};
+    use crate::refresh::tests::{discover_and_format_targets, start_mock_service};
 
     #[tokio::test]
     async fn triton_containers_and_compute_nodes_are_discovered() {
@@ -89,12 +89,12 @@ mod tests {
         };
 
         assert_eq!(
-            discover_as_text(triton(false, &["a", "b"])).await,
+            discover_and_format_targets(triton(false, &["a", "b"])).await,
             "v.cmon:9163 triton_groups=,a, triton_machine_alias=web triton_machine_brand=lx triton_machine_id=v \
              triton_machine_image=i triton_server_id=s\n"
         );
         assert_eq!(
-            discover_as_text(triton(true, &[])).await,
+            discover_and_format_targets(triton(true, &[])).await,
             "s.cmon:9163 triton_machine_alias=h triton_machine_id=s\n"
         );
     }

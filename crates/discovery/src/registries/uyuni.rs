@@ -62,11 +62,11 @@ impl Uyuni {
 
             let mut labels = MetaLabels::new("__meta_uyuni_");
             labels
-                .set_from_json(
+                .set_labels_from_json_pointers(
                     network,
                     &[("minion_hostname", "/hostname"), ("primary_fqdn", "/primary_fqdn")],
                 )
-                .set_from_json(
+                .set_labels_from_json_pointers(
                     endpoint,
                     &[
                         ("system_id", "/system_id"),
@@ -78,7 +78,7 @@ impl Uyuni {
                 )
                 .set("groups", groups.join(&self.separator))
                 .set("scheme", if endpoint["tls_enabled"] == true { "https" } else { "http" });
-            labels.into_target(
+            labels.into_target_group(
                 format!(
                     "{}:{}",
                     json_scalar_to_string(&network["hostname"]),
@@ -159,7 +159,7 @@ mod tests {
 
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::discover_as_text;
+    use crate::refresh::tests::discover_and_format_targets;
 
     fn format_xml_rpc_member(name: &str, value: &str) -> String {
         format!("<member><name>{name}</name><value>{value}</value></member>")
@@ -226,10 +226,10 @@ mod tests {
         };
 
         assert_eq!(
-            discover_as_text(uyuni("p&w")).await.replace("uyuni_", ""),
+            discover_and_format_targets(uyuni("p&w")).await.replace("uyuni_", ""),
             "h.example:9100 endpoint_name=node exporter=node_exporter groups=a,b metrics_path=/metrics minion_hostname=h.example \
              primary_fqdn=f.example scheme=https system_id=7\n"
         );
-        assert_eq!(discover_as_text(uyuni("x")).await, "uyuni: auth.login: wrong password");
+        assert_eq!(discover_and_format_targets(uyuni("x")).await, "uyuni: auth.login: wrong password");
     }
 }

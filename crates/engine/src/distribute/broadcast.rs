@@ -7,7 +7,7 @@ use model::{Code, Failure, METRIC_NAME, Matcher};
 use promql::ast::{Cardinality, Extended};
 
 use super::partial::PartResult;
-use super::pushdown_table::{PushdownRule, rule_for_construct};
+use super::pushdown_table::{PushdownRule, pushdown_rule_for_promql_construct};
 use super::shardable::{is_shardable, reads_no_series};
 use super::text::PartText;
 use super::{Part, PartKind, Partial, Plan};
@@ -21,9 +21,9 @@ const MAX_INPUT_BYTES: usize = 4 << 20;
 
 /// Returns the "one" side of the join to broadcast, if `node` aggregates a many-to-one join whose
 /// "many" side can be pushed down.
-fn broadcast_side(node: &mut Node) -> Option<&mut Node> {
+fn join_operand_to_broadcast(node: &mut Node) -> Option<&mut Node> {
     let Kind::Aggregate(aggregation) = &mut node.kind else { return None };
-    if rule_for_construct(aggregation.op.as_str()) != PushdownRule::Partial
+    if pushdown_rule_for_promql_construct(aggregation.op.as_str()) != PushdownRule::Partial
         || !aggregation.param.as_ref().is_none_or(reads_no_series)
     {
         return None;
@@ -43,8 +43,8 @@ fn broadcast_side(node: &mut Node) -> Option<&mut Node> {
 
 /// Replaces the small side of the join in `node` with a placeholder. Returns the text of the
 /// remaining expression and the removed side, or `None` with `node` unchanged.
-pub(super) fn extract_broadcast_side(node: &mut Node) -> Option<(PartText, Node)> {
-    let side = broadcast_side(node)?;
+pub(super) fn extract_join_operand_to_broadcast(node: &mut Node) -> Option<(PartText, Node)> {
+    let side = join_operand_to_broadcast(node)?;
     let matchers = vec![Matcher::equal(METRIC_NAME, "input")];
     let select = Select {
         matchers,
@@ -56,36 +56,36 @@ pub(super) fn extract_broadcast_side(node: &mut Node) -> Option<(PartText, Node)
         Node { kind: Kind::Select(select), span: side.span, evaluate_once: false, remote_part: None };
 
     let removed = std::mem::replace(side, placeholder);
-    let Some(text) = PartText::from_node(node) else {
-        *broadcast_side(node)? = removed;
+    let Some(text) = PartText::from_plan_node(node) else {
+        *join_operand_to_broadcast(node)? = removed;
         return None;
     };
     Some((text, removed))
 }
 
-/// Makes `node`, the plan of `part`, read the small side of its join from `input`. Returns the
-/// decoded input.
-pub(super) fn bind_broadcast_input(
+/// Makes `node`, the plan of the pushed-down subexpression `part`, read the small side of its join
+/// from the broadcast `input`. Returns the decoded input.
+pub(super) fn bind_broadcast_join_operand(
     part: &Part,
     input: &[u8],
     node: &mut Node,
     ctx: &EvalContext,
 ) -> Result<RemoteResults, EvalError> {
-    let side = broadcast_side(node)
+    let side = join_operand_to_broadcast(node)
         .ok_or_else(|| Failure::new(Code::Invalid, "a part with an input is not a join"))?;
     side.remote_part = Some(0);
     let columns = [Part { kind: PartKind::Columns, ..part.clone() }];
-    Ok(Partial::decode(input, &columns, &ctx.budget)?.into_root_inputs(&columns)?.0)
+    Ok(Partial::decode(input, &columns, &ctx.budget)?.into_final_evaluation_inputs(&columns)?.0)
 }
 
 impl Plan {
     /// Returns the plans of the join sides to broadcast. The result of each must be passed to
-    /// [`Plan::provide_broadcast_input`] before the parts are requested.
-    pub fn broadcast_plans(&self) -> impl ExactSizeIterator<Item = &Self> {
+    /// [`Plan::evaluate_broadcast_join_operand`] before the parts are requested.
+    pub fn broadcast_join_operand_plans(&self) -> impl ExactSizeIterator<Item = &Self> {
         self.inputs.iter().map(|(_, plan)| plan)
     }
 
-    /// Removes the first of [`Plan::broadcast_plans`], evaluates it over the `merged` partial
+    /// Removes the first of [`Plan::broadcast_join_operand_plans`], evaluates it over the `merged` partial
     /// results of all nodes, and attaches the result to its join.
     ///
     /// Returns `false` if that side is too large or has an evaluation error. The expression must
@@ -93,23 +93,33 @@ impl Plan {
     ///
     /// # Errors
     /// If the budget stops the evaluation.
-    pub fn provide_broadcast_input(&mut self, merged: Partial, ctx: &EvalContext) -> Result<bool, Failure> {
+    pub fn evaluate_broadcast_join_operand(
+        &mut self,
+        merged: Partial,
+        ctx: &EvalContext,
+    ) -> Result<bool, Failure> {
         let Some((part_index, side)) = self.inputs.pop_front().filter(|_| merged.error().is_none()) else {
             return Ok(false);
         };
 
-        let (columns, annotations) =
-            match side.evaluate_over_partial(merged, ctx, |eval, node| eval.collect_vector(node)) {
-                Ok(result) => result,
-                Err(EvalError::Source(failure)) => return Err(failure),
-                Err(_) => return Ok(false),
-            };
+        let (columns, annotations) = match side
+            .evaluate_over_partial_results(merged, ctx, |eval, node| eval.evaluate_and_collect_vector(node))
+        {
+            Ok(result) => result,
+            Err(EvalError::Source(failure)) => return Err(failure),
+            Err(_) => return Ok(false),
+        };
 
         let mut input = Partial::empty();
-        input.push_part_result(PartResult::Evaluated(RemoteResult::Columns(columns)), annotations);
-        self.parts[part_index].input = Some(Arc::from(input.encode()));
+        input.push_subexpression_result(PartResult::Evaluated(RemoteResult::Columns(columns)), annotations);
+        self.pushed_down_subexpressions[part_index].input = Some(Arc::from(input.encode()));
 
-        let bytes: usize = self.parts.iter().flat_map(|part| &part.input).map(|input| input.len()).sum();
+        let bytes: usize = self
+            .pushed_down_subexpressions
+            .iter()
+            .flat_map(|part| &part.input)
+            .map(|input| input.len())
+            .sum();
         Ok(bytes <= MAX_INPUT_BYTES)
     }
 }

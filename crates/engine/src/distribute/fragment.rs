@@ -1,4 +1,5 @@
-//! A fragment: the parts of a query for one node, with everything needed to evaluate them there; and its encoding.
+//! A query fragment and its encoding. A fragment holds the subexpressions (parts) that are pushed
+//! down to one node, with everything needed to evaluate them there.
 //!
 //! | bytes | content |
 //! |---|---|
@@ -29,14 +30,15 @@ use super::{Part, PartKind};
 use crate::encoding::{Reader, Writer};
 use crate::{EvalContext, Features, StepCounts};
 
-/// The version of the encoding of fragments and partials.
+/// The version of the encoding of query fragments and of their partial results.
 pub(super) const ENCODING_VERSION: u8 = 2;
 
-/// The version of PromQL and its evaluation semantics. Parts are pushed down only between equal
-/// versions, so it must be incremented by every change that can alter the result of an expression.
+/// The version of PromQL and its evaluation semantics. Subexpressions are pushed down only between
+/// nodes with equal versions, so it must be incremented by every change that can alter the result
+/// of an expression.
 pub const LANGUAGE_VERSION: u64 = 1;
 
-/// The maximum number of steps in a part of a fragment.
+/// The maximum number of evaluation steps of one pushed-down subexpression in a query fragment.
 const MAX_STEPS: u64 = 20_000_000;
 
 /// The maximum number of steps for per-step sample counts. It exceeds the API's limit on the steps
@@ -60,7 +62,7 @@ pub struct Fragment {
     pub epoch: Epoch,
     /// The read consistency: linearizable, or a maximum staleness.
     pub read_level: ReadLevel,
-    /// The time limit, measured from the fragment's arrival.
+    /// The time limit for evaluating the query fragment, measured from its arrival at the node.
     pub deadline: Duration,
     /// The memory limit in bytes. With 0, only the receiving node's limit applies.
     pub memory_bytes: u64,
@@ -72,7 +74,7 @@ pub struct Fragment {
     pub features: Features,
     /// The query's steps, if per-step sample counts are requested.
     pub step_count_grid: Option<StepGrid>,
-    /// The subexpressions to evaluate.
+    /// The pushed-down PromQL subexpressions that the receiving node evaluates.
     pub parts: Vec<Part>,
     /// The name and value of a label that is added to each series when it is read. A multi-region
     /// frontend uses it to label series with their region.
@@ -80,13 +82,13 @@ pub struct Fragment {
 }
 
 impl Fragment {
-    /// Creates the context in which the fragment's parts are evaluated.
+    /// Creates the context in which the query fragment's subexpressions are evaluated.
     pub fn eval_context(&self, budget: Arc<QueryBudget>) -> EvalContext {
         EvalContext {
             tenant: self.tenant.clone(),
             lookback_ms: self.lookback_ms,
-            // The querying node has already lowered the expression, so the subquery step and the
-            // end time are unused here.
+            // The querying node has already resolved default subquery steps and `@ end()` when it
+            // planned the query, so the subquery step and the end time are unused here.
             subquery_step_ms: 1,
             end_ms: 0,
             is_instant: false,
@@ -138,7 +140,7 @@ impl Fragment {
         writer.write_varint(inputs().count() as u64);
         for (index, input) in inputs() {
             writer.write_varint(index);
-            writer.write_blob(input);
+            writer.write_length_prefixed_bytes(input);
         }
 
         writer.write_varint(self.parts.len() as u64);
@@ -155,9 +157,9 @@ impl Fragment {
                 writer.write_varint(span.end.wrapping_sub(span.start).into());
             }
             writer.write_u8(u8::from(part.text.counts_only));
-            writer.write_signed_varint(part.grid.start);
-            writer.write_signed_varint(part.grid.step);
-            writer.write_varint(part.grid.count as u64);
+            writer.write_signed_varint(part.step_grid.start);
+            writer.write_signed_varint(part.step_grid.step);
+            writer.write_varint(part.step_grid.count as u64);
             writer.write_signed_varint(part.range.after);
             writer.write_signed_varint(part.range.until);
         }
@@ -219,13 +221,13 @@ impl Fragment {
 
         let mut inputs = Vec::new();
         for _ in 0..reader.read_list_len(2)? {
-            inputs.push((reader.read_varint()?, reader.read_blob()?));
+            inputs.push((reader.read_varint()?, reader.read_length_prefixed_bytes()?));
         }
 
         let n_parts = reader.read_list_len(9)?;
         let mut parts = Vec::with_capacity(n_parts);
         for _ in 0..n_parts {
-            parts.push(read_part(&mut reader)?);
+            parts.push(read_pushed_down_subexpression(&mut reader)?);
         }
         for (index, input) in inputs {
             let part = usize::try_from(index).ok().and_then(|index| parts.get_mut(index));
@@ -234,7 +236,7 @@ impl Fragment {
         }
 
         let label = if features & 8 != 0 { Some((reader.read_text()?, reader.read_text()?)) } else { None };
-        reader.expect_end()?;
+        reader.ensure_no_trailing_bytes()?;
         Ok(Self {
             tenant,
             shards,
@@ -267,7 +269,7 @@ fn read_step_grid(reader: &mut Reader<'_>, count: u64) -> Result<StepGrid, Failu
     Ok(StepGrid { start, step, count: count as usize })
 }
 
-fn read_part(reader: &mut Reader<'_>) -> Result<Part, Failure> {
+fn read_pushed_down_subexpression(reader: &mut Reader<'_>) -> Result<Part, Failure> {
     let kind = match reader.read_u8()? {
         0 => PartKind::Series,
         1 => PartKind::Columns,
@@ -300,7 +302,7 @@ fn read_part(reader: &mut Reader<'_>) -> Result<Part, Failure> {
     Ok(Part {
         kind,
         text: PartText { text, spans, counts_only },
-        grid: StepGrid { start, step, count: count as usize },
+        step_grid: StepGrid { start, step, count: count as usize },
         range,
         input: None,
     })
@@ -316,11 +318,12 @@ mod tests {
     use crate::distribute::{Pushdown, plan_query};
     use proptest::prelude::*;
 
-    fn fragment_for_query(query: &str) -> Fragment {
+    fn build_test_query_fragment(query: &str) -> Fragment {
         let expr = promql::parse(query, &promql::ParseOptions::ALL).unwrap();
         let ctx = EvalContext::for_range_query(TenantId::anonymous(), 600_000, QueryBudget::unlimited());
         let plan =
-            plan_query(&expr, StepGrid::range(0, 600_000, 15_000), &ctx, Pushdown::Everything).unwrap();
+            plan_query(&expr, StepGrid::for_range_query(0, 600_000, 15_000), &ctx, Pushdown::Everything)
+                .unwrap();
         Fragment {
             tenant: TenantId::anonymous(),
             shards: vec![ShardId(0), ShardId(3), ShardId(200)],
@@ -331,15 +334,15 @@ mod tests {
             is_rule: true,
             lookback_ms: 300_000,
             features: Features { type_and_unit_labels: true, ..Features::default() },
-            step_count_grid: Some(StepGrid::range(0, 600_000, 15_000)),
-            parts: plan.parts().to_vec(),
+            step_count_grid: Some(StepGrid::for_range_query(0, 600_000, 15_000)),
+            parts: plan.pushed_down_subexpressions().to_vec(),
             extra_label: Some(("__region__".into(), "eu".into())),
         }
     }
 
     #[test]
     fn fragments_round_trip_and_invalid_encodings_are_rejected() {
-        let fragment = fragment_for_query(
+        let fragment = build_test_query_fragment(
             "sum by (a) (rate(x[5m])) / on () group_left () absent_over_time(y[1m] offset -3s)",
         );
         assert_eq!(fragment.parts.len(), 2);
@@ -360,7 +363,7 @@ mod tests {
     proptest! {
         #[test]
         fn decoding_a_corrupt_fragment_never_panics(offset in 2usize..200, byte in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..80)) {
-            let mut bytes = fragment_for_query("sum(x) + max_over_time(y[5m:1m] @ 5) > 3").encode_with_corrupt_byte(offset, byte);
+            let mut bytes = build_test_query_fragment("sum(x) + max_over_time(y[5m:1m] @ 5) > 3").encode_with_corrupt_byte(offset, byte);
             let _ = Fragment::decode(&bytes);
             bytes.truncate(2);
             bytes.extend(noise);

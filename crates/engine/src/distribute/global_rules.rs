@@ -10,8 +10,8 @@ use model::seam::SeriesData;
 
 use super::Partial;
 
-/// The base of the start timestamps that encode a [`RegionMask`], which lie just below it. Users
-/// see them as unknown start timestamps, like the receipts of OTLP deltas.
+/// The base of the start timestamps that encode a [`RegionMask`], which lie just below it. Queries
+/// report such start timestamps as unknown.
 const MASK_BASE: i64 = -(1 << 56);
 const MASK_BITS: u64 = 48;
 /// Older samples that lack a region count as a significant gap if they make up at least
@@ -40,7 +40,7 @@ impl RegionMask {
     }
 
     /// Returns the region names in `candidates` that the mask contains, with rare false positives.
-    pub fn matching_names(self, candidates: &[String]) -> impl Iterator<Item = &String> {
+    pub fn filter_region_names(self, candidates: &[String]) -> impl Iterator<Item = &String> {
         candidates.iter().filter(move |name| Self::bits_for_name(name) & !self.0 == 0)
     }
 
@@ -60,7 +60,7 @@ impl RegionMask {
         if self.is_empty() { 0 } else { MASK_BASE - self.0.cast_signed() }
     }
 
-    fn from_sample(series: &SeriesData, row: usize) -> Self {
+    fn from_sample_start_timestamp(series: &SeriesData, row: usize) -> Self {
         let mask = series.starts.get(row).map_or(0, |start| MASK_BASE.saturating_sub(*start));
         Self(if (0..1 << MASK_BITS).contains(&mask) { mask.cast_unsigned() } else { 0 })
     }
@@ -83,8 +83,8 @@ impl RecordedGaps {
     /// Computes which regions the samples of one recorded series lack. Returns `None` if it has no
     /// samples.
     pub fn from_series(series: &SeriesData) -> Option<Self> {
-        let newest = RegionMask::from_sample(series, series.timestamps.len().checked_sub(1)?);
-        let masks = (0..series.starts.len()).map(|row| RegionMask::from_sample(series, row));
+        let newest = RegionMask::from_sample_start_timestamp(series, series.timestamps.len().checked_sub(1)?);
+        let masks = (0..series.starts.len()).map(|row| RegionMask::from_sample_start_timestamp(series, row));
         let incomplete: Vec<RegionMask> = masks.filter(|mask| !mask.is_empty()).collect();
         let is_gap = incomplete.len() * GAP_DIVISOR >= series.timestamps.len();
         let in_any = incomplete.into_iter().fold(newest, RegionMask::union);
@@ -105,9 +105,11 @@ impl RecordedGaps {
 }
 
 /// Merges into `series` the samples that another region recorded for the same rule series. At the
-/// same timestamp, the sample of `series` wins unless it lacks more regions.
-pub fn merge_recordings(series: &mut SeriesData, other: &SeriesData) {
-    let missing = |series: &SeriesData, row| RegionMask::from_sample(series, row).0.count_ones();
+/// same timestamp, the sample of `series` wins unless more regions were missing when it was
+/// computed.
+pub fn merge_samples_from_other_region(series: &mut SeriesData, other: &SeriesData) {
+    let missing =
+        |series: &SeriesData, row| RegionMask::from_sample_start_timestamp(series, row).0.count_ones();
     let mut better = SeriesData { labels: series.labels.clone(), ..SeriesData::default() };
     for row in (0..series.starts.len()).filter(|row| missing(series, *row) > 0) {
         let Ok(other_row) = other.timestamps.binary_search(&series.timestamps[row]) else { continue };
@@ -119,7 +121,7 @@ pub fn merge_recordings(series: &mut SeriesData, other: &SeriesData) {
         }
         better.timestamps.push(other.timestamps[other_row]);
         better.values.push(other.values[other_row]);
-        better.starts.push(RegionMask::from_sample(other, other_row).to_start_timestamp());
+        better.starts.push(RegionMask::from_sample_start_timestamp(other, other_row).to_start_timestamp());
     }
 
     if !better.timestamps.is_empty() {
@@ -142,7 +144,7 @@ impl Partial {
             recorded.dedup_by(|(_, other), (_, series)| {
                 let is_same = other.labels == series.labels;
                 if is_same {
-                    merge_recordings(series, other);
+                    merge_samples_from_other_region(series, other);
                 }
                 is_same
             });
@@ -161,7 +163,7 @@ mod tests {
     use super::*;
 
     /// Builds a series from (timestamp, value, mask of the missing regions).
-    fn recorded_series(samples: &[(i64, f64, u64)]) -> SeriesData {
+    fn series_with_missing_region_masks(samples: &[(i64, f64, u64)]) -> SeriesData {
         SeriesData {
             timestamps: samples.iter().map(|sample| sample.0).collect(),
             values: samples.iter().map(|sample| sample.1).collect(),
@@ -172,16 +174,21 @@ mod tests {
 
     #[test]
     fn the_more_complete_sample_wins_and_the_first_region_breaks_a_tie() {
-        let mut eu = recorded_series(&[
+        let mut eu = series_with_missing_region_masks(&[
             (1, 10.0, 0),
             (2, 1.0, 0b100),
             (3, 2.0, 0b100),
             (4, 3.0, 0b110),
             (5, 4.0, 0b100),
         ]);
-        let us =
-            recorded_series(&[(0, 9.0, 0), (1, 5.0, 0b100), (2, 101.0, 0), (3, 7.0, 0b001), (4, 8.0, 0b001)]);
-        merge_recordings(&mut eu, &us);
+        let us = series_with_missing_region_masks(&[
+            (0, 9.0, 0),
+            (1, 5.0, 0b100),
+            (2, 101.0, 0),
+            (3, 7.0, 0b001),
+            (4, 8.0, 0b001),
+        ]);
+        merge_samples_from_other_region(&mut eu, &us);
         assert_eq!(
             (&eu.timestamps[..], &eu.values[..]),
             (&[0, 1, 2, 3, 4, 5][..], &[9.0, 10.0, 101.0, 2.0, 8.0, 4.0][..])
@@ -201,12 +208,12 @@ mod tests {
         };
 
         assert_eq!(
-            [0, 1, 2].map(|row| RegionMask::from_sample(&series, row)),
+            [0, 1, 2].map(|row| RegionMask::from_sample_start_timestamp(&series, row)),
             [mask, RegionMask(0), RegionMask(0)]
         );
         assert_eq!(user_visible_start_timestamp(mask.to_start_timestamp()), 0);
-        assert!(mask.matching_names(&regions).eq([&regions[0], &regions[2]]));
-        assert!(mask.matching_names(&regions[1..]).eq([&regions[2]]));
+        assert!(mask.filter_region_names(&regions).eq([&regions[0], &regions[2]]));
+        assert!(mask.filter_region_names(&regions[1..]).eq([&regions[2]]));
         assert_eq!(RegionMask::from_names([&regions[1]]), RegionMask(0x4000_4000_0002));
     }
 }

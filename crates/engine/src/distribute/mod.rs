@@ -2,7 +2,7 @@
 //! combines the results.
 //!
 //! [`plan_query()`] lowers an expression and extracts the parts that the pushdown table ([`TABLE`])
-//! allows to be pushed down. Each node runs its [`Part`]s over its local series ([`run_parts()`])
+//! allows to be pushed down. Each node runs its [`Part`]s over its local series ([`evaluate_pushdowns()`])
 //! and returns a [`Partial`]. Partials merge in any order ([`Partial::merge`]), and
 //! [`Plan::evaluate_root`] evaluates the rest over them. If a part cannot be split exactly, its
 //! series are transferred instead, so the result is bit-identical to that of [`crate::evaluate`]
@@ -25,10 +25,10 @@ mod source;
 mod text;
 
 pub use fragment::{Fragment, LANGUAGE_VERSION};
-pub use global_rules::{RecordedGaps, RegionMask, merge_recordings};
+pub use global_rules::{RecordedGaps, RegionMask, merge_samples_from_other_region};
 pub use partial::Partial;
 pub use pushdown_table::{PushdownRow, PushdownRule, TABLE};
-pub use run::{Delegate, GroupValues, run_parts, run_parts_with_delegate};
+pub use run::{Delegate, GroupValues, evaluate_pushdowns, evaluate_pushdowns_with_delegate};
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -40,7 +40,7 @@ use promql::ast::{AggregateOp, Expr};
 
 use crate::annotations::Annotations;
 use crate::eval::{Evaluator, RemoteResults, SelectOptions, TypeLabels};
-use crate::lower::lower_to_plan;
+use crate::lower::lower_query_to_plan;
 use crate::plan::{Kind, Node};
 use crate::{EvalContext, EvalError, EvalResult};
 use text::PartText;
@@ -49,7 +49,7 @@ use text::PartText;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pushdown {
     /// Pushes down aggregated many-to-one joins in addition to [`Pushdown::Everything`], at one
-    /// extra round trip each: see [`Plan::broadcast_plans`].
+    /// extra round trip each: see [`Plan::broadcast_join_operand_plans`].
     Joins,
     /// Pushes down everything that the pushdown table allows. Requires that no series is split
     /// across nodes.
@@ -59,7 +59,7 @@ pub enum Pushdown {
     Nothing,
 }
 
-/// The kind of result that a [`Part`] requests.
+/// The kind of result that a pushed-down subexpression ([`Part`]) requests from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartKind {
     /// The node returns the raw samples of the series that match a selector.
@@ -71,7 +71,7 @@ pub enum PartKind {
 }
 
 impl PartKind {
-    /// Returns the name of the kind for display.
+    /// Returns the display name of this kind of pushed-down result.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Series => "series",
@@ -86,8 +86,9 @@ impl PartKind {
 pub struct Part {
     kind: PartKind,
     text: PartText,
-    /// The evaluation steps. For a part inside a subquery, these are the subquery's steps.
-    grid: StepGrid,
+    /// The evaluation steps. If the subexpression is inside a subquery, these are the subquery's
+    /// steps.
+    step_grid: StepGrid,
     /// The time range to read; only used for raw series.
     range: TimeRange,
     /// For a broadcast join, the evaluated "one" side of the join, encoded as a [`Partial`].
@@ -95,22 +96,22 @@ pub struct Part {
 }
 
 impl Part {
-    /// Returns the kind of result that the part requests.
+    /// Returns the kind of result that the pushed-down subexpression requests.
     pub fn kind(&self) -> PartKind {
         self.kind
     }
 
-    /// Returns the canonical PromQL text of the part.
-    pub fn text(&self) -> &str {
+    /// Returns the canonical PromQL text of the pushed-down subexpression.
+    pub fn promql_text(&self) -> &str {
         &self.text.text
     }
 
-    /// Returns the steps at which the part is evaluated.
-    pub fn grid(&self) -> StepGrid {
-        self.grid
+    /// Returns the steps at which the pushed-down subexpression is evaluated.
+    pub fn step_grid(&self) -> StepGrid {
+        self.step_grid
     }
 
-    /// Returns the time range that a part of kind [`PartKind::Series`] reads.
+    /// Returns the time range to read for a pushed-down selector ([`PartKind::Series`]).
     pub fn range(&self) -> TimeRange {
         self.range
     }
@@ -122,9 +123,9 @@ impl Part {
 pub struct Plan {
     node: Node,
     grid: StepGrid,
-    parts: Vec<Part>,
-    /// The index of each broadcast join part that still needs its input, with the plan that
-    /// computes the input.
+    pushed_down_subexpressions: Vec<Part>,
+    /// The index of each pushed-down broadcast join whose "one" side is not evaluated yet, with the
+    /// plan that evaluates that side.
     inputs: VecDeque<(usize, Plan)>,
 }
 
@@ -158,26 +159,32 @@ pub fn plan_with_shared_selectors(
     pushdown: Pushdown,
     shared: SharedSelectors<'_>,
 ) -> Result<Plan, EvalError> {
-    planner::split_into_parts(lower_to_plan(expr, grid, ctx)?, grid, ctx, pushdown, shared)
+    planner::split_into_pushdown_subexpressions(
+        lower_query_to_plan(expr, grid, ctx)?,
+        grid,
+        ctx,
+        pushdown,
+        shared,
+    )
 }
 
 impl Plan {
     /// Returns the subexpressions to push down. A node's [`Partial`] has one result for each, in
     /// this order.
-    pub fn parts(&self) -> &[Part] {
-        &self.parts
+    pub fn pushed_down_subexpressions(&self) -> &[Part] {
+        &self.pushed_down_subexpressions
     }
 
-    /// Formats the expression that the root evaluates, with the parts as `part_0`, `part_1` …; raw
-    /// series appear as selectors.
+    /// Formats the expression that the querying node evaluates, with the pushed-down subexpressions
+    /// as `part_0`, `part_1` …; raw series appear as selectors.
     pub fn root_expression(&self) -> String {
-        text::format_outline(&self.node)
+        text::format_plan_with_placeholders(&self.node)
     }
 
     /// Creates an empty partial result for this plan, into which the nodes' partial results can be
     /// merged.
-    pub fn empty_partial(&self, budget: &Arc<QueryBudget>) -> Partial {
-        Partial::without_series(&self.parts, budget)
+    pub fn empty_partial_result(&self, budget: &Arc<QueryBudget>) -> Partial {
+        Partial::new_without_series(&self.pushed_down_subexpressions, budget)
     }
 
     /// Evaluates the root expression over the merged partials of all nodes.
@@ -185,27 +192,29 @@ impl Plan {
     /// # Errors
     /// The same errors as [`crate::evaluate`]. The partial must not have a [`Partial::error`].
     pub fn evaluate_root(self, merged: Partial, ctx: &EvalContext) -> Result<EvalResult, EvalError> {
-        let (value, annotations) =
-            self.evaluate_over_partial(merged, ctx, |eval, node| eval.evaluate_root(node))?;
+        let (value, annotations) = self
+            .evaluate_over_partial_results(merged, ctx, |eval, node| eval.evaluate_root_expression(node))?;
         Ok(EvalResult { value, annotations })
     }
 
-    /// Returns the raw series of `merged` as a source, with the samples of equal series merged.
+    /// Returns the raw series of `merged` as a [`SeriesSource`], with the samples of equal series
+    /// merged.
     /// Requires a plan that was made with [`Pushdown::Nothing`].
     ///
     /// # Errors
-    /// Fails if `merged` is not the result of this plan's parts.
-    pub fn raw_series_source(&self, merged: Partial) -> Result<impl SeriesSource + use<>, EvalError> {
-        Ok(merged.into_root_inputs(&self.parts)?.1)
+    /// Fails if `merged` is not the result of this plan's pushed-down subexpressions.
+    pub fn merged_raw_series_source(&self, merged: Partial) -> Result<impl SeriesSource + use<>, EvalError> {
+        Ok(merged.into_final_evaluation_inputs(&self.pushed_down_subexpressions)?.1)
     }
 
-    fn evaluate_over_partial<T>(
+    fn evaluate_over_partial_results<T>(
         &self,
         merged: Partial,
         ctx: &EvalContext,
         evaluate_root: impl FnOnce(&Evaluator<'_>, &Node) -> Result<T, EvalError>,
     ) -> Result<(T, Annotations), EvalError> {
-        let (remote_results, transferred) = merged.into_root_inputs(&self.parts)?;
+        let (remote_results, transferred) =
+            merged.into_final_evaluation_inputs(&self.pushed_down_subexpressions)?;
         let annotations = RefCell::new(Annotations::default());
         let type_labels = Cell::new(TypeLabels::Allowed);
         let evaluator = Evaluator {
@@ -224,7 +233,7 @@ impl Plan {
     }
 }
 
-/// Returns the aggregation operator of a part of kind [`PartKind::Groups`].
+/// Returns the operator of a pushed-down aggregation ([`PartKind::Groups`]).
 fn aggregation_op(node: &Node) -> Result<AggregateOp, Failure> {
     match &node.kind {
         Kind::Aggregate(group) => Ok(group.op),

@@ -45,7 +45,7 @@ pub(super) enum PartResult {
     Evaluated(RemoteResult),
 }
 
-/// The results of a query's parts from one node, or merged from several.
+/// The results of a query's pushed-down subexpressions from one node, or merged from several nodes.
 #[derive(Debug)]
 pub struct Partial {
     results: Vec<(PartResult, Annotations)>,
@@ -54,7 +54,7 @@ pub struct Partial {
     peak_bytes: u64,
     /// The per-step sample counts of the node that computed this partial result. They are sent
     /// along because a node that serves another node's query counts in its own budget.
-    step_counts: Vec<(u64, u64)>,
+    samples_per_step: Vec<(u64, u64)>,
     transferred: (u64, u64),
 }
 
@@ -75,12 +75,12 @@ impl Partial {
             error: None,
             samples: 0,
             peak_bytes: 0,
-            step_counts: Vec::new(),
+            samples_per_step: Vec::new(),
             transferred: (0, 0),
         }
     }
 
-    pub(super) fn push_part_result(&mut self, result: PartResult, annotations: Annotations) {
+    pub(super) fn push_subexpression_result(&mut self, result: PartResult, annotations: Annotations) {
         self.results.push((result, annotations));
     }
 
@@ -101,31 +101,33 @@ impl Partial {
 
     /// Sets the per-step statistics: the total and new samples that the node saw at each query
     /// step.
-    pub fn set_step_counts(&mut self, step_counts: Vec<(u64, u64)>) {
-        self.step_counts = step_counts;
+    pub fn set_samples_per_step(&mut self, step_counts: Vec<(u64, u64)>) {
+        self.samples_per_step = step_counts;
     }
 
     /// Returns the total and new samples that the node saw at each query step. Empty unless they
     /// were requested.
-    pub fn step_counts(&self) -> &[(u64, u64)] {
-        &self.step_counts
+    pub fn samples_per_step(&self) -> &[(u64, u64)] {
+        &self.samples_per_step
     }
 
-    /// Creates the partial of a node that has no matching series.
-    pub fn without_series(parts: &[Part], budget: &Arc<QueryBudget>) -> Self {
+    /// Creates the partial query result of a node that has no matching series.
+    pub fn new_without_series(parts: &[Part], budget: &Arc<QueryBudget>) -> Self {
         let mut partial = Self::empty();
         for part in parts {
             let result = match part.kind {
                 PartKind::Series => PartResult::Series(Vec::new(), Charge::new(budget)),
                 PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
-                PartKind::Groups => match part.text.to_node().ok().as_ref().map(aggregation_op) {
-                    Some(Ok(op)) => {
-                        PartResult::Evaluated(RemoteResult::Groups(Groups::new(op, part.grid.count, budget)))
-                    }
+                PartKind::Groups => match part.text.to_plan_node().ok().as_ref().map(aggregation_op) {
+                    Some(Ok(op)) => PartResult::Evaluated(RemoteResult::Groups(Groups::new(
+                        op,
+                        part.step_grid.count,
+                        budget,
+                    ))),
                     _ => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
                 },
             };
-            partial.push_part_result(result, Annotations::default());
+            partial.push_subexpression_result(result, Annotations::default());
         }
         partial
     }
@@ -146,7 +148,7 @@ impl Partial {
             })
     }
 
-    /// Iterates over the raw series of each part of kind [`PartKind::Series`].
+    /// Iterates over the raw series of each pushed-down subexpression of kind [`PartKind::Series`].
     pub(super) fn raw_series_mut(&mut self) -> impl Iterator<Item = &mut Vec<(u32, SeriesData)>> {
         self.results.iter_mut().filter_map(|(result, _)| match result {
             PartResult::Series(series, _) => Some(series),
@@ -171,7 +173,7 @@ impl Partial {
 
     /// Sets the rank (merge priority) of this result's raw series. Of two samples of a series with
     /// the same timestamp, the one with the lower rank wins.
-    pub fn set_rank(&mut self, rank: u32) {
+    pub fn set_series_merge_priority(&mut self, rank: u32) {
         for (result, _) in &mut self.results {
             if let PartResult::Series(series, _) = result {
                 series.iter_mut().for_each(|(series_rank, _)| *series_rank = rank);
@@ -194,10 +196,10 @@ impl Partial {
         }
     }
 
-    /// Merges in another node's partial for the same parts.
+    /// Merges in another node's partial result for the same pushed-down subexpressions.
     ///
     /// # Errors
-    /// If the memory budget is exhausted, or the partials belong to different parts.
+    /// Fails if the memory budget is exhausted, or the results belong to different subexpressions.
     pub fn merge(&mut self, other: Self) -> Result<(), EvalError> {
         self.samples += other.samples;
         self.transferred =
@@ -212,7 +214,7 @@ impl Partial {
         }
 
         if self.results.len() != other.results.len() {
-            return Err(part_mismatch_error());
+            return Err(mismatched_partial_results_error());
         }
         for ((result, annotations), (incoming, incoming_annotations)) in
             self.results.iter_mut().zip(other.results)
@@ -234,11 +236,11 @@ impl Partial {
                     PartResult::Evaluated(RemoteResult::Groups(incoming)),
                 ) => {
                     if merged.op != incoming.op || merged.steps != incoming.steps {
-                        return Err(part_mismatch_error());
+                        return Err(mismatched_partial_results_error());
                     }
                     merged.merge(incoming)?;
                 }
-                _ => return Err(part_mismatch_error()),
+                _ => return Err(mismatched_partial_results_error()),
             }
         }
         Ok(())
@@ -246,12 +248,12 @@ impl Partial {
 
     /// Converts the merged partial result into the inputs of the final evaluation on the querying
     /// node: the result of each pushed-down part, and a source of the raw series.
-    pub(super) fn into_root_inputs(
+    pub(super) fn into_final_evaluation_inputs(
         self,
         parts: &[Part],
     ) -> Result<(RemoteResults, TransferredSeries), EvalError> {
         if self.error.is_some() || self.results.len() != parts.len() {
-            return Err(part_mismatch_error());
+            return Err(mismatched_partial_results_error());
         }
 
         let mut transferred = TransferredSeries::default();
@@ -280,8 +282,8 @@ impl Partial {
 
         writer.write_varint(self.samples);
         writer.write_varint(self.peak_bytes);
-        writer.write_varint(self.step_counts.len() as u64);
-        for (total, new) in &self.step_counts {
+        writer.write_varint(self.samples_per_step.len() as u64);
+        for (total, new) in &self.samples_per_step {
             writer.write_varint(*total);
             writer.write_varint(*new);
         }
@@ -325,12 +327,12 @@ impl Partial {
         let mut partial = Self { results: Vec::new(), error, samples, peak_bytes, ..Self::empty() };
         budget.count_samples(samples);
         for _ in 0..reader.read_list_len(2)? {
-            partial.step_counts.push((reader.read_varint()?, reader.read_varint()?));
+            partial.samples_per_step.push((reader.read_varint()?, reader.read_varint()?));
         }
 
         if partial.error.is_none() {
             for part in parts {
-                budget.check_may_continue()?;
+                budget.check_cancellation_and_limits()?;
                 let result = match part.kind {
                     PartKind::Series => {
                         let remaining_before = reader.remaining_len();
@@ -341,12 +343,12 @@ impl Partial {
                     }
                     PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(decode_columns(
                         &mut reader,
-                        part.grid.count,
+                        part.step_grid.count,
                         budget,
                     )?)),
                     PartKind::Groups => {
-                        let node = part.text.to_node().map_err(|e| reader.corruption_error(&e))?;
-                        let groups = Groups::new(aggregation_op(&node)?, part.grid.count, budget);
+                        let node = part.text.to_plan_node().map_err(|e| reader.corruption_error(&e))?;
+                        let groups = Groups::new(aggregation_op(&node)?, part.step_grid.count, budget);
                         PartResult::Evaluated(RemoteResult::Groups(decode_aggregation_groups(
                             &mut reader,
                             groups,
@@ -358,12 +360,12 @@ impl Partial {
             }
         }
 
-        reader.expect_end()?;
+        reader.ensure_no_trailing_bytes()?;
         Ok(partial)
     }
 }
 
-fn part_mismatch_error() -> EvalError {
+fn mismatched_partial_results_error() -> EvalError {
     EvalError::Source(Failure::new(Code::Internal, "partial results of different queries were merged"))
 }
 
@@ -460,7 +462,7 @@ fn decode_raw_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Resu
             }
         }
 
-        charge.reserve(series_bytes(&data))?;
+        charge.reserve_memory(series_bytes(&data))?;
         series.push((rank, data));
     }
     Ok((series, charge))
@@ -569,7 +571,7 @@ fn encode_aggregation_groups(groups: &Groups, writer: &mut Writer) {
                 | u8::from(custom.is_some()) << 2,
         );
         group.histogram_metric_names.iter().flatten().for_each(|name| writer.write_text(name));
-        encode_accumulator_state(&group.state, writer);
+        encode_aggregation_accumulator(&group.state, writer);
 
         writer.write_varint(group.histograms.len() as u64);
         let mut next = 0;
@@ -596,10 +598,10 @@ fn decode_aggregation_groups(reader: &mut Reader<'_>, mut groups: Groups) -> Res
         };
         let names = [read_name(reader, 2)?, read_name(reader, 4)?];
 
-        let group = groups.get_or_insert(labels.as_bytes()).map_err(Failure::from)?;
+        let group = groups.get_or_create_group_accumulator(labels.as_bytes()).map_err(Failure::from)?;
         group.drop_name = flags & 1 != 0;
         group.histogram_metric_names = names;
-        decode_accumulator_state(&mut group.state, steps, reader)?;
+        decode_aggregation_accumulator(&mut group.state, steps, reader)?;
 
         let n_histograms = reader.read_list_len(3)?;
         let mut next = 0u64;
@@ -637,17 +639,19 @@ fn decode_series_counts(counts: &mut [u32], reader: &mut Reader<'_>) -> Result<(
 }
 
 fn encode_exact_sums(sums: &ExactSums, counts: &[u32], writer: &mut Writer) {
-    (0..counts.len()).filter(|step| counts[*step] > 0).for_each(|step| sums.exact_sum_at(step).write(writer));
+    (0..counts.len())
+        .filter(|step| counts[*step] > 0)
+        .for_each(|step| sums.exact_sum_at_step(step).write(writer));
 }
 
 fn decode_exact_sums(sums: &mut ExactSums, counts: &[u32], reader: &mut Reader<'_>) -> Result<(), Failure> {
     for step in (0..counts.len()).filter(|step| counts[*step] > 0) {
-        sums.merge_at(step, &ExactSum::read(reader)?);
+        sums.add_exact_sum_at_step(step, &ExactSum::read(reader)?);
     }
     Ok(())
 }
 
-fn encode_accumulator_state(state: &State, writer: &mut Writer) {
+fn encode_aggregation_accumulator(state: &State, writer: &mut Writer) {
     match state {
         State::Sum { sums, count } => {
             encode_series_counts(count, writer);
@@ -656,7 +660,7 @@ fn encode_accumulator_state(state: &State, writer: &mut Writer) {
         State::Extreme(best) => writer.write_floats(best),
         State::Count(count) => encode_series_counts(count, writer),
         State::Moments(moments) => {
-            encode_series_counts(moments.counts(), writer);
+            encode_series_counts(moments.value_counts_per_step(), writer);
             moments.write(writer);
         }
         State::Values(values) => {
@@ -670,7 +674,11 @@ fn encode_accumulator_state(state: &State, writer: &mut Writer) {
     }
 }
 
-fn decode_accumulator_state(state: &mut State, steps: usize, reader: &mut Reader<'_>) -> Result<(), Failure> {
+fn decode_aggregation_accumulator(
+    state: &mut State,
+    steps: usize,
+    reader: &mut Reader<'_>,
+) -> Result<(), Failure> {
     match state {
         State::Sum { sums, count } => {
             decode_series_counts(count, reader)?;

@@ -7,11 +7,11 @@ use model::{Matcher, StepGrid, TimeRange};
 use promql::ast::{Extended, ValueType};
 use promql::functions::Action;
 
-use super::pushdown_table::{PushdownRule, rule_for_construct};
+use super::pushdown_table::{PushdownRule, pushdown_rule_for_promql_construct};
 use super::shardable::{has_shardable_input, is_shardable};
 use super::text::{PartText, format_selector};
 use super::{Part, PartKind, Plan, Pushdown, SharedSelectors, broadcast};
-use crate::eval::{info_matchers, info_time_shift, subquery_grid};
+use crate::eval::{info_call_time_shift, info_matchers, subquery_evaluation_steps};
 use crate::plan::{Kind, Node, Select};
 use crate::{EvalContext, EvalError};
 
@@ -23,8 +23,9 @@ struct Planner<'c> {
     inputs: VecDeque<(usize, Plan)>,
 }
 
-/// Creates a part for each subexpression of `node` that can be pushed down, and marks it as remote.
-pub(super) fn split_into_parts(
+/// Splits off each subexpression of `node` that can be pushed down to other nodes, and marks it as
+/// remote.
+pub(super) fn split_into_pushdown_subexpressions(
     mut node: Node,
     grid: StepGrid,
     ctx: &EvalContext,
@@ -32,21 +33,21 @@ pub(super) fn split_into_parts(
     shared: SharedSelectors<'_>,
 ) -> Result<Plan, EvalError> {
     let mut planner = Planner { ctx, pushdown, shared, parts: Vec::new(), inputs: VecDeque::new() };
-    planner.push_down_node(&mut node, grid)?;
-    Ok(Plan { node, grid, parts: planner.parts, inputs: planner.inputs })
+    planner.push_down_expression(&mut node, grid)?;
+    Ok(Plan { node, grid, pushed_down_subexpressions: planner.parts, inputs: planner.inputs })
 }
 
 impl Planner<'_> {
-    fn push_down_node(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
+    fn push_down_expression(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
         let grid = if node.evaluate_once && grid.count > 1 { StepGrid { count: 1, ..grid } } else { grid };
         if self.pushdown != Pushdown::Nothing
             && node.value_type() == ValueType::Vector
-            && !self.reads_shared_series(node)
+            && !self.may_read_series_shared_by_nodes(node)
         {
             let kind = match &node.kind {
                 _ if is_shardable(node) => Some(PartKind::Columns),
                 Kind::Aggregate(aggregation) if has_shardable_input(aggregation) => {
-                    match rule_for_construct(aggregation.op.as_str()) {
+                    match pushdown_rule_for_promql_construct(aggregation.op.as_str()) {
                         PushdownRule::Partial => Some(PartKind::Groups),
                         PushdownRule::Candidates => Some(PartKind::Columns),
                         _ => None,
@@ -55,14 +56,20 @@ impl Planner<'_> {
                 _ => None,
             };
 
-            let mut pushed = kind.and_then(|kind| Some((kind, PartText::from_node(node)?)));
+            let mut pushed = kind.and_then(|kind| Some((kind, PartText::from_plan_node(node)?)));
             if pushed.is_none()
                 && self.pushdown == Pushdown::Joins
-                && let Some((text, side)) = broadcast::extract_broadcast_side(node)
+                && let Some((text, side)) = broadcast::extract_join_operand_to_broadcast(node)
             {
                 self.inputs.push_back((
                     self.parts.len(),
-                    split_into_parts(side, grid, self.ctx, Pushdown::Everything, self.shared)?,
+                    split_into_pushdown_subexpressions(
+                        side,
+                        grid,
+                        self.ctx,
+                        Pushdown::Everything,
+                        self.shared,
+                    )?,
                 ));
                 pushed = Some((PartKind::Groups, text));
             }
@@ -70,15 +77,15 @@ impl Planner<'_> {
             if let Some((kind, text)) = pushed {
                 node.remote_part = Some(self.parts.len());
                 let range = TimeRange { after: 0, until: 0 };
-                self.parts.push(Part { kind, text, grid, range, input: None });
+                self.parts.push(Part { kind, text, step_grid: grid, range, input: None });
                 return Ok(());
             }
         }
-        self.push_down_children(node, grid)
+        self.push_down_child_expressions(node, grid)
     }
 
-    fn reads_shared_series(&self, node: &Node) -> bool {
-        let reads = |node| self.reads_shared_series(node);
+    fn may_read_series_shared_by_nodes(&self, node: &Node) -> bool {
+        let reads = |node| self.may_read_series_shared_by_nodes(node);
         match &node.kind {
             Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => false,
             Kind::Select(select) | Kind::Matrix(select, _) => (self.shared)(&select.matchers),
@@ -90,7 +97,7 @@ impl Planner<'_> {
         }
     }
 
-    fn push_down_children(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
+    fn push_down_child_expressions(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
         match &mut node.kind {
             Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => Ok(()),
             Kind::Select(select) => {
@@ -103,37 +110,37 @@ impl Planner<'_> {
                 self.request_raw_series(&select.matchers, range, grid);
                 Ok(())
             }
-            Kind::Subquery(sub) => match subquery_grid(sub, grid) {
+            Kind::Subquery(sub) => match subquery_evaluation_steps(sub, grid) {
                 None => Ok(()),
-                Some(grid) => self.push_down_node(&mut sub.inner, grid),
+                Some(grid) => self.push_down_expression(&mut sub.inner, grid),
             },
             Kind::Call(call) if call.function.action == Action::Info => {
                 let matchers = info_matchers(call)?;
-                let shift = info_time_shift(call);
+                let shift = info_call_time_shift(call);
                 let range = TimeRange {
-                    after: shift.apply(grid.start).saturating_sub(self.ctx.lookback_ms),
-                    until: shift.apply(grid.end()),
+                    after: shift.evaluation_time_for_step(grid.start).saturating_sub(self.ctx.lookback_ms),
+                    until: shift.evaluation_time_for_step(grid.last_step_time()),
                 };
                 self.request_raw_series(&matchers, range, grid);
-                call.args.first_mut().map_or(Ok(()), |base| self.push_down_node(base, grid))
+                call.args.first_mut().map_or(Ok(()), |base| self.push_down_expression(base, grid))
             }
-            Kind::Call(call) => call.args.iter_mut().try_for_each(|arg| self.push_down_node(arg, grid)),
+            Kind::Call(call) => call.args.iter_mut().try_for_each(|arg| self.push_down_expression(arg, grid)),
             Kind::Aggregate(aggregation) => {
                 if let Some(param) = &mut aggregation.param {
-                    self.push_down_node(param, grid)?;
+                    self.push_down_expression(param, grid)?;
                 }
-                self.push_down_node(&mut aggregation.inner, grid)
+                self.push_down_expression(&mut aggregation.inner, grid)
             }
             Kind::Binary(binary) => {
-                self.push_down_node(&mut binary.lhs, grid)?;
-                self.push_down_node(&mut binary.rhs, grid)
+                self.push_down_expression(&mut binary.lhs, grid)?;
+                self.push_down_expression(&mut binary.rhs, grid)
             }
-            Kind::Negate(inner) | Kind::Plus(inner) => self.push_down_node(inner, grid),
+            Kind::Negate(inner) | Kind::Plus(inner) => self.push_down_expression(inner, grid),
         }
     }
 
-    /// Adds a part that transfers raw series, or widens the time range of an existing part with the
-    /// same selector.
+    /// Adds a request for the raw series of a selector to the plan, or widens the time range of an
+    /// existing request with the same selector.
     fn request_raw_series(&mut self, matchers: &[Matcher], range: TimeRange, grid: StepGrid) {
         let text = PartText { text: format_selector(matchers), spans: Vec::new(), counts_only: false };
         let has_same_selector = |part: &&mut Part| part.kind == PartKind::Series && part.text == text;
@@ -142,14 +149,14 @@ impl Planner<'_> {
             part.range.until = part.range.until.max(range.until);
             return;
         }
-        self.parts.push(Part { kind: PartKind::Series, text, grid, range, input: None });
+        self.parts.push(Part { kind: PartKind::Series, text, step_grid: grid, range, input: None });
     }
 }
 
 /// Returns the time range of the samples that a selector reads.
 fn selector_time_range(select: &Select, range_ms: Option<i64>, grid: StepGrid, lookback: i64) -> TimeRange {
-    let first = select.time.apply(grid.start);
-    let last = select.time.apply(grid.end());
+    let first = select.time.evaluation_time_for_step(grid.start);
+    let last = select.time.evaluation_time_for_step(grid.last_step_time());
     let extended = select.extended != Extended::None;
     let look_back = match range_ms {
         None => lookback,

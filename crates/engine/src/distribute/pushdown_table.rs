@@ -56,15 +56,16 @@ pub struct PushdownRow {
     pub rule: PushdownRule,
     /// The explanation of why the pushdown rule yields exact results.
     pub justification: &'static str,
-    /// An example query that uses one of the row's constructs.
+    /// An example query that uses one of the PromQL constructs in this row of the pushdown table.
     pub example: &'static str,
     /// The subexpressions of the example query that are pushed down.
     pub pushed: &'static [&'static str],
 }
 
 impl PushdownRow {
-    /// Returns the display names of all constructs that the row covers.
-    pub fn construct_names(&self) -> Vec<&'static str> {
+    /// Returns the display names of all PromQL constructs that this row of the pushdown table
+    /// covers.
+    pub fn promql_construct_names(&self) -> Vec<&'static str> {
         let functions =
             functions::all_functions().iter().filter(|f| self.functions == Some(f.scope)).map(|f| f.name);
         self.other_constructs.iter().copied().chain(functions).collect()
@@ -262,13 +263,13 @@ pub static TABLE: &[PushdownRow] = &[
 
 /// Returns the pushdown rule for the PromQL construct `name`, which is not a function. A construct
 /// that is not in the table is evaluated on the querying node.
-pub(crate) fn rule_for_construct(name: &str) -> PushdownRule {
+pub(crate) fn pushdown_rule_for_promql_construct(name: &str) -> PushdownRule {
     TABLE.iter().find(|row| row.other_constructs.contains(&name)).map_or(PushdownRule::Root, |row| row.rule)
 }
 
 /// Returns the pushdown rule for a PromQL function. A function that is not in the table is
 /// evaluated on the querying node.
-pub(crate) fn rule_for_function(function: &Function) -> PushdownRule {
+pub(crate) fn pushdown_rule_for_function(function: &Function) -> PushdownRule {
     TABLE.iter().find(|row| row.functions == Some(function.scope)).map_or(PushdownRule::Root, |row| row.rule)
 }
 
@@ -283,7 +284,7 @@ mod tests {
         let mut rows: BTreeMap<&str, usize> = BTreeMap::new();
         TABLE
             .iter()
-            .flat_map(PushdownRow::construct_names)
+            .flat_map(PushdownRow::promql_construct_names)
             .for_each(|name| *rows.entry(name).or_default() += 1);
         let duplicates: Vec<_> = rows.iter().filter(|(_, n)| **n > 1).collect();
         assert!(duplicates.is_empty(), "in several rows: {duplicates:?}");

@@ -9,7 +9,7 @@ use super::partial::{PartResult, Partial};
 use super::{Part, PartKind, aggregation_op, no_remote_results};
 use crate::annotations::Annotations;
 use crate::column::{ABSENT, Charge};
-use crate::eval::{Evaluator, RemoteResult, SelectOptions, retry_on_type_labels};
+use crate::eval::{Evaluator, RemoteResult, SelectOptions, evaluate_with_retry_on_type_or_unit_labels};
 use crate::groups::Groups;
 use crate::plan::Kind;
 use crate::steps::StepCounts;
@@ -23,13 +23,13 @@ use crate::{EvalContext, EvalError};
 /// # Errors
 /// If the source or the budget fails, or a part is invalid. An evaluation error is not returned
 /// here, but reported in [`Partial::error`].
-pub fn run_parts(
+pub fn evaluate_pushdowns(
     parts: &[Part],
     source: &dyn SeriesSource,
     ctx: &EvalContext,
     rank: u32,
 ) -> Result<Partial, Failure> {
-    run_parts_with_delegate(parts, source, ctx, rank, &|_| Ok(None))
+    evaluate_pushdowns_with_delegate(parts, source, ctx, rank, &|_| Ok(None))
 }
 
 /// A partial aggregate of one group, with one entry per step.
@@ -48,26 +48,29 @@ pub struct GroupValues {
 /// that is not possible.
 pub type Delegate<'a> = &'a dyn Fn(&Part) -> Result<Option<Vec<GroupValues>>, Failure>;
 
-fn result_from_delegate(
+fn delegated_aggregation_result(
     part: &Part,
     group_values: Vec<GroupValues>,
     ctx: &EvalContext,
 ) -> Result<PartResult, EvalError> {
-    let op = aggregation_op(&part.text.to_node().map_err(Failure::invalid)?)?;
-    let mut groups = Groups::new(op, part.grid.count, &ctx.budget);
+    let op = aggregation_op(&part.text.to_plan_node().map_err(Failure::invalid)?)?;
+    let mut groups = Groups::new(op, part.step_grid.count, &ctx.budget);
     for GroupValues { labels, values, members } in group_values {
         let floats: Vec<f64> = values.into_iter().map(|value| value.unwrap_or(ABSENT)).collect();
-        groups.get_or_insert(labels.as_bytes())?.state.add_aggregated(op, &floats, &members);
+        groups
+            .get_or_create_group_accumulator(labels.as_bytes())?
+            .state
+            .add_preaggregated_values(op, &floats, &members);
     }
     Ok(PartResult::Evaluated(RemoteResult::Groups(groups)))
 }
 
-/// Evaluates `parts` like [`run_parts`], but first offers each aggregation to `delegate`, which may
+/// Evaluates `parts` like [`evaluate_pushdowns`], but first offers each aggregation to `delegate`, which may
 /// compute it in another engine.
 ///
 /// # Errors
-/// The errors of [`run_parts`] and of `delegate`.
-pub fn run_parts_with_delegate(
+/// The errors of [`evaluate_pushdowns`] and of `delegate`.
+pub fn evaluate_pushdowns_with_delegate(
     parts: &[Part],
     source: &dyn SeriesSource,
     ctx: &EvalContext,
@@ -81,10 +84,10 @@ pub fn run_parts_with_delegate(
         let annotations = RefCell::new(Annotations::default());
         let groups = if part.kind == PartKind::Groups { delegate(part)? } else { None };
         match groups.map_or_else(
-            || evaluate_part(part, source, ctx, rank, &annotations),
-            |values| result_from_delegate(part, values, ctx),
+            || evaluate_pushed_down_subexpression(part, source, ctx, rank, &annotations),
+            |values| delegated_aggregation_result(part, values, ctx),
         ) {
-            Ok(result) => partial.push_part_result(result, annotations.into_inner()),
+            Ok(result) => partial.push_subexpression_result(result, annotations.into_inner()),
             Err(EvalError::Source(failure)) => return Err(failure),
             Err(error) => {
                 partial.set_error(error.to_string());
@@ -94,11 +97,13 @@ pub fn run_parts_with_delegate(
     }
 
     partial.set_stats(ctx.budget.samples_read() - samples_before, ctx.budget.peak_bytes());
-    partial.set_step_counts(ctx.step_counts.as_deref().map(StepCounts::counts_by_step).unwrap_or_default());
+    partial.set_samples_per_step(
+        ctx.step_counts.as_deref().map(StepCounts::sample_counts_by_step).unwrap_or_default(),
+    );
     Ok(partial)
 }
 
-fn evaluate_part(
+fn evaluate_pushed_down_subexpression(
     part: &Part,
     source: &dyn SeriesSource,
     ctx: &EvalContext,
@@ -113,10 +118,10 @@ fn evaluate_part(
         return read_raw_series(part, source, ctx, rank, invalid);
     }
 
-    retry_on_type_labels(annotations, |type_labels| {
-        let mut node = part.text.to_node().map_err(invalid)?;
+    evaluate_with_retry_on_type_or_unit_labels(annotations, |type_labels| {
+        let mut node = part.text.to_plan_node().map_err(invalid)?;
         let remote_results = match &part.input {
-            Some(input) => super::broadcast::bind_broadcast_input(part, input, &mut node, ctx)?,
+            Some(input) => super::broadcast::bind_broadcast_join_operand(part, input, &mut node, ctx)?,
             None => no_remote_results(),
         };
         let select_options = SelectOptions::default();
@@ -124,7 +129,7 @@ fn evaluate_part(
             source,
             ctx,
             annotations,
-            grid: part.grid,
+            grid: part.step_grid,
             remote_results: &remote_results,
             sees_only_series_subset: true,
             type_labels,
@@ -132,13 +137,15 @@ fn evaluate_part(
         };
 
         if part.kind == PartKind::Columns {
-            return Ok(PartResult::Evaluated(RemoteResult::Columns(evaluator.collect_vector(&node)?)));
+            return Ok(PartResult::Evaluated(RemoteResult::Columns(
+                evaluator.evaluate_and_collect_vector(&node)?,
+            )));
         }
         match &node.kind {
             Kind::Aggregate(aggregation) => {
-                evaluator.check_budget()?;
+                evaluator.check_query_time_and_memory_limits()?;
                 Ok(PartResult::Evaluated(RemoteResult::Groups(
-                    evaluator.compute_partial_groups(aggregation)?,
+                    evaluator.compute_partial_aggregates(aggregation)?,
                 )))
             }
             _ => Err(invalid("not an aggregation".into())),
@@ -163,9 +170,9 @@ fn read_raw_series(
     let mut iter = source.select(&request)?;
     let mut data = SeriesData::default();
     while iter.next_series(&mut data)? {
-        ctx.budget.check_may_continue()?;
+        ctx.budget.check_cancellation_and_limits()?;
         if !data.timestamps.is_empty() {
-            charge.reserve(super::partial::series_bytes(&data))?;
+            charge.reserve_memory(super::partial::series_bytes(&data))?;
             series.push((rank, std::mem::take(&mut data)));
         }
     }

@@ -1,9 +1,11 @@
-//! Decides from the pushdown table whether an expression can be evaluated on each node or shard
-//! independently.
+//! Decides whether a PromQL expression can be evaluated on each node or shard independently, from
+//! the table that lists how each function and operator can be pushed down to shards.
 
 use promql::ast::ValueType;
 
-use super::pushdown_table::{PushdownRule, construct, rule_for_construct, rule_for_function};
+use super::pushdown_table::{
+    PushdownRule, construct, pushdown_rule_for_function, pushdown_rule_for_promql_construct,
+};
 use crate::plan::{AggregateNode, BinaryNode, Call, Kind, Node};
 
 /// Whether a scalar or string expression reads no series.
@@ -12,11 +14,11 @@ pub(super) fn reads_no_series(node: &Node) -> bool {
         Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => true,
         Kind::Select(_) | Kind::Matrix(..) | Kind::Subquery(_) | Kind::Aggregate(_) => false,
         Kind::Call(call) => {
-            rule_for_function(call.function) == PushdownRule::Anywhere
+            pushdown_rule_for_function(call.function) == PushdownRule::Anywhere
                 && call.args.iter().all(reads_no_series)
         }
         Kind::Binary(binary) => {
-            rule_for_construct(construct::SCALARS) == PushdownRule::Anywhere
+            pushdown_rule_for_promql_construct(construct::SCALARS) == PushdownRule::Anywhere
                 && reads_no_series(&binary.lhs)
                 && reads_no_series(&binary.rhs)
         }
@@ -24,7 +26,7 @@ pub(super) fn reads_no_series(node: &Node) -> bool {
     }
 }
 
-fn is_evaluated_locally(rule: PushdownRule) -> bool {
+fn allows_per_shard_evaluation(rule: PushdownRule) -> bool {
     matches!(rule, PushdownRule::EachSeries | PushdownRule::Together)
 }
 
@@ -33,21 +35,24 @@ fn is_evaluated_locally(rule: PushdownRule) -> bool {
 pub(crate) fn is_shardable(node: &Node) -> bool {
     match &node.kind {
         _ if node.remote_part.is_some() => false,
-        Kind::Select(_) => is_evaluated_locally(rule_for_construct(construct::SELECTOR)),
+        Kind::Select(_) => {
+            allows_per_shard_evaluation(pushdown_rule_for_promql_construct(construct::SELECTOR))
+        }
         Kind::Subquery(sub) => {
-            is_evaluated_locally(rule_for_construct(construct::SUBQUERY)) && is_shardable(&sub.inner)
+            allows_per_shard_evaluation(pushdown_rule_for_promql_construct(construct::SUBQUERY))
+                && is_shardable(&sub.inner)
         }
         Kind::Negate(inner) | Kind::Plus(inner) => {
             node.value_type() == ValueType::Vector
-                && is_evaluated_locally(rule_for_construct(construct::UNARY))
+                && allows_per_shard_evaluation(pushdown_rule_for_promql_construct(construct::UNARY))
                 && is_shardable(inner)
         }
         Kind::Call(call) => {
-            is_evaluated_locally(rule_for_function(call.function)) && has_shardable_args(call)
+            allows_per_shard_evaluation(pushdown_rule_for_function(call.function)) && has_shardable_args(call)
         }
         Kind::Binary(binary) => match (binary.lhs.value_type(), binary.rhs.value_type()) {
             (ValueType::Vector, ValueType::Vector) => {
-                is_evaluated_locally(rule_for_construct(construct::KEYED))
+                allows_per_shard_evaluation(pushdown_rule_for_promql_construct(construct::KEYED))
                     && matches_on_placement_key(binary)
                     && is_shardable(&binary.lhs)
                     && is_shardable(&binary.rhs)
@@ -57,7 +62,7 @@ pub(crate) fn is_shardable(node: &Node) -> bool {
             _ => false,
         },
         Kind::Aggregate(aggregation) => {
-            is_evaluated_locally(rule_for_construct(aggregation.op.as_str()))
+            allows_per_shard_evaluation(pushdown_rule_for_promql_construct(aggregation.op.as_str()))
                 && has_shardable_input(aggregation)
         }
         Kind::Matrix(..) | Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => false,
@@ -65,7 +70,7 @@ pub(crate) fn is_shardable(node: &Node) -> bool {
 }
 
 fn is_vector_scalar_op_shardable(vector: &Node, scalar: &Node) -> bool {
-    is_evaluated_locally(rule_for_construct(construct::WITH_SCALAR))
+    allows_per_shard_evaluation(pushdown_rule_for_promql_construct(construct::WITH_SCALAR))
         && is_shardable(vector)
         && reads_no_series(scalar)
 }

@@ -31,7 +31,7 @@ impl TransferredSeries {
         mut ranked: Vec<(u32, SeriesData)>,
         charge: Charge,
     ) -> Result<(), EvalError> {
-        let matchers = promql::parse_selector(part.text(), &promql::ParseOptions::ALL)
+        let matchers = promql::parse_selector(part.promql_text(), &promql::ParseOptions::ALL)
             .map_err(|e| EvalError::Source(Failure::new(Code::Internal, e.to_string())))?;
 
         ranked.sort_by(|a, b| a.1.labels.cmp(&b.1.labels).then(a.0.cmp(&b.0)));
@@ -53,8 +53,8 @@ impl TransferredSeries {
                 && s.range.until >= request.range.until
                 && s.matchers.iter().all(|m| request.matchers.contains(m))
         };
-        // Prefer the narrowest selector: one without a metric name does not include the series of
-        // global rules.
+        // Prefer the selector with the most matchers, because the series transferred for a selector
+        // without a metric name do not include the output of global rules.
         self.selectors.iter().filter(covers_request).max_by_key(|s| s.matchers.len()).ok_or_else(|| {
             Failure::new(Code::Internal, format!("series of {:?} did not move to the root", request.matchers))
         })

@@ -12,7 +12,7 @@ use promql::ast::{
 };
 use promql::{ParseOptions, parse};
 
-use crate::lower::lower_pushed_down_part;
+use crate::lower::lower_pushed_down_subexpression;
 use crate::plan::{Kind, Node, Select, TimeShift};
 
 /// A pushed-down subexpression of a query, in the form in which it is sent to other nodes.
@@ -22,37 +22,39 @@ pub(crate) struct PartText {
     pub(crate) text: String,
     /// The spans of the subexpressions in the original query, in pre-order.
     pub(crate) spans: Vec<Span>,
-    /// Whether the enclosing expression needs only the counts and sums of the part's histograms.
+    /// Whether the enclosing expression needs only the counts and sums of the histograms that this
+    /// subexpression returns.
     pub(crate) counts_only: bool,
 }
 
 impl PartText {
     /// Converts the plan `node` to canonical PromQL text. Returns `None` if the text would not
     /// parse back to the same plan.
-    pub(crate) fn from_node(node: &Node) -> Option<Self> {
+    pub(crate) fn from_plan_node(node: &Node) -> Option<Self> {
         let expr = to_ast_expr(node, None)?;
         let mut spans = Vec::new();
-        collect_spans(&expr, &mut spans);
+        collect_expression_spans(&expr, &mut spans);
         let text = expr.to_string();
         [false, true].into_iter().find_map(|counts_only| {
             let part = Self { text: text.clone(), spans: spans.clone(), counts_only };
-            part.to_node().ok().filter(|parsed| plans_equal(parsed, node)).map(|_| part)
+            part.to_plan_node().ok().filter(|parsed| plans_equal(parsed, node)).map(|_| part)
         })
     }
 
     /// Parses the PromQL text back into a plan node, with the spans of the original query.
-    pub(crate) fn to_node(&self) -> Result<Node, String> {
+    pub(crate) fn to_plan_node(&self) -> Result<Node, String> {
         let mut expr = parse(&self.text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
         let mut spans = self.spans.iter();
-        if !set_spans(&mut expr, &mut spans) || spans.next().is_some() {
+        if !set_expression_spans(&mut expr, &mut spans) || spans.next().is_some() {
             return Err("the spans do not match the expression".into());
         }
-        lower_pushed_down_part(&expr, self.counts_only).map_err(|e| e.to_string())
+        lower_pushed_down_subexpression(&expr, self.counts_only).map_err(|e| e.to_string())
     }
 }
 
-/// Formats `node` for display, with its pushed-down parts as `part_0`, `part_1` ….
-pub(crate) fn format_outline(node: &Node) -> String {
+/// Formats the query plan `node` for display, with the placeholders `part_0`, `part_1` … for its
+/// pushed-down subexpressions.
+pub(crate) fn format_plan_with_placeholders(node: &Node) -> String {
     to_ast_expr(node, Some(())).map_or_else(|| "?".to_owned(), |expr| expr.to_string())
 }
 
@@ -69,7 +71,9 @@ pub(crate) fn format_selector(matchers: &[Matcher]) -> String {
 
 fn metric_name_from_matchers(matchers: &[Matcher]) -> String {
     match matchers.last() {
-        Some(last) if last.name() == METRIC_NAME && last.op() == MatchOp::Equal => last.value().to_owned(),
+        Some(last) if last.name() == METRIC_NAME && last.match_op() == MatchOp::Equal => {
+            last.value().to_owned()
+        }
         _ => String::new(),
     }
 }
@@ -158,15 +162,15 @@ fn to_ast_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
     Some(Expr { kind, span: node.span })
 }
 
-fn collect_spans(expr: &Expr, spans: &mut Vec<Span>) {
+fn collect_expression_spans(expr: &Expr, spans: &mut Vec<Span>) {
     spans.push(expr.span);
-    expr.children().into_iter().for_each(|child| collect_spans(child, spans));
+    expr.children().into_iter().for_each(|child| collect_expression_spans(child, spans));
 }
 
-fn set_spans<'s>(expr: &mut Expr, spans: &mut impl Iterator<Item = &'s Span>) -> bool {
+fn set_expression_spans<'s>(expr: &mut Expr, spans: &mut impl Iterator<Item = &'s Span>) -> bool {
     let Some(span) = spans.next() else { return false };
     expr.span = *span;
-    expr.children_mut().into_iter().all(|child| set_spans(child, spans))
+    expr.children_mut().into_iter().all(|child| set_expression_spans(child, spans))
 }
 
 /// Whether two plans are equal, ignoring the `evaluate_once` flag of their top nodes.
@@ -234,14 +238,16 @@ mod tests {
     fn assert_round_trip(query: &str, expected: &str) {
         let expr = parse(query, &ParseOptions::ALL).unwrap();
         let ctx = EvalContext::for_range_query(TenantId::anonymous(), 7_200_000, QueryBudget::unlimited());
-        let node = lower::lower_to_plan(&expr, StepGrid::range(-1000, 7_200_000, 60_000), &ctx).unwrap();
-        let part = PartText::from_node(&node).unwrap_or_else(|| panic!("{query} does not round-trip"));
+        let node =
+            lower::lower_query_to_plan(&expr, StepGrid::for_range_query(-1000, 7_200_000, 60_000), &ctx)
+                .unwrap();
+        let part = PartText::from_plan_node(&node).unwrap_or_else(|| panic!("{query} does not round-trip"));
         assert_eq!(part.text, expected);
-        assert!(plans_equal(&part.to_node().unwrap(), &node));
+        assert!(plans_equal(&part.to_plan_node().unwrap(), &node));
     }
 
     #[test]
-    fn parts_round_trip_through_canonical_text() {
+    fn pushed_down_expressions_round_trip_through_promql_text() {
         assert_round_trip("sum by (b, a) (rate(x[5m]))", "sum by (a, b) (rate(x[5m]))");
         assert_round_trip("x @ end() offset -1m", "x @ 7200.000 offset -1m");
         assert_round_trip("x ^ start() ^ 2", "x ^ ((-1) ^ 2)");
@@ -265,12 +271,12 @@ mod tests {
     }
 
     #[test]
-    fn part_inside_histogram_count_is_marked_counts_only() {
+    fn argument_of_histogram_count_is_pushed_down_as_counts_only() {
         let expr = parse("histogram_count(sum(h))", &ParseOptions::ALL).unwrap();
         let ctx = EvalContext::for_instant_query(TenantId::anonymous(), 0, QueryBudget::unlimited());
-        let node = lower::lower_to_plan(&expr, StepGrid::instant(0), &ctx).unwrap();
+        let node = lower::lower_query_to_plan(&expr, StepGrid::for_instant_query(0), &ctx).unwrap();
         let Kind::Call(call) = &node.kind else { panic!("a call") };
-        let part = PartText::from_node(&call.args[0]).unwrap();
+        let part = PartText::from_plan_node(&call.args[0]).unwrap();
         assert!(part.counts_only);
         assert_eq!(part.spans[0], call.args[0].span);
     }

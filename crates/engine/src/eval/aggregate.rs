@@ -1,5 +1,5 @@
-//! Aggregations that return one series per group. Columns are streamed into their group's
-//! accumulator (`groups.rs`).
+//! Aggregations that return one series per group. Each input series is streamed, as a column with
+//! one value per step, into its group's accumulator (`groups.rs`).
 
 use model::Labels;
 use promql::ast::{AggregateOp, Span};
@@ -50,7 +50,7 @@ impl<'g> Grouping<'g> {
 
 impl Evaluator<'_> {
     /// Evaluates an aggregation and passes its columns to `sink`.
-    pub(super) fn stream_aggregation(
+    pub(super) fn evaluate_aggregation_to_sink(
         &self,
         aggregation: &AggregateNode,
         span: Span,
@@ -58,14 +58,14 @@ impl Evaluator<'_> {
     ) -> Result<(), EvalError> {
         match aggregation.op {
             AggregateOp::Topk | AggregateOp::Bottomk | AggregateOp::Limitk | AggregateOp::LimitRatio => {
-                self.stream_selecting_aggregation(aggregation, span, sink)
+                self.evaluate_topk_like_aggregation(aggregation, span, sink)
             }
             AggregateOp::CountValues => {
                 let groups = self.count_values(aggregation)?;
                 self.finish_aggregation(aggregation, groups, sink)
             }
             _ => {
-                let groups = self.accumulate_groups(aggregation)?;
+                let groups = self.accumulate_aggregation_groups(aggregation)?;
                 self.finish_aggregation(aggregation, groups, sink)
             }
         }
@@ -73,22 +73,26 @@ impl Evaluator<'_> {
 
     /// Computes the partial aggregation state of each group, which a node returns for a pushed-down
     /// aggregation.
-    pub(crate) fn compute_partial_groups(&self, aggregation: &AggregateNode) -> Result<Groups, EvalError> {
+    pub(crate) fn compute_partial_aggregates(
+        &self,
+        aggregation: &AggregateNode,
+    ) -> Result<Groups, EvalError> {
         if aggregation.op == AggregateOp::CountValues {
             self.count_values(aggregation)
         } else {
-            self.accumulate_groups(aggregation)
+            self.accumulate_aggregation_groups(aggregation)
         }
     }
 
-    fn accumulate_groups(&self, aggregation: &AggregateNode) -> Result<Groups, EvalError> {
+    fn accumulate_aggregation_groups(&self, aggregation: &AggregateNode) -> Result<Groups, EvalError> {
         let shardable = is_shardable(&aggregation.inner);
-        let labels = (shardable && !aggregation.without && self.allows_label_projection(&aggregation.inner))
-            .then(|| {
-                let name_labels =
-                    [model::METRIC_NAME, model::TYPE_LABEL, model::UNIT_LABEL].map(str::to_owned);
-                aggregation.labels.iter().cloned().chain(name_labels).collect()
-            });
+        let labels = (shardable
+            && !aggregation.without
+            && self.can_omit_non_grouping_labels(&aggregation.inner))
+        .then(|| {
+            let name_labels = [model::METRIC_NAME, model::TYPE_LABEL, model::UNIT_LABEL].map(str::to_owned);
+            aggregation.labels.iter().cloned().chain(name_labels).collect()
+        });
 
         let steps = self.num_steps();
         self.evaluate_by_shard(
@@ -98,15 +102,15 @@ impl Evaluator<'_> {
             |ctx| Groups::new(aggregation.op, steps, &ctx.budget),
             |eval, groups| {
                 let select_options = SelectOptions { labels: labels.as_ref(), ..eval.select_options };
-                Evaluator { select_options, ..*eval }.add_columns_to_groups(aggregation, groups)
+                Evaluator { select_options, ..*eval }.add_series_to_aggregation_groups(aggregation, groups)
             },
             Groups::merge,
         )
     }
 
-    /// Whether `node` yields one column per series and reads no labels other than the metric name,
-    /// type and unit.
-    fn allows_label_projection(&self, node: &Node) -> bool {
+    /// Whether the expression `node` yields one result per selected series and reads no labels
+    /// other than the metric name, type and unit.
+    fn can_omit_non_grouping_labels(&self, node: &Node) -> bool {
         let is_plain_range =
             |arg: &Node| matches!(arg.kind, Kind::Matrix(..)) && !self.may_collide_after_name_removal(arg);
         match &node.kind {
@@ -118,7 +122,7 @@ impl Evaluator<'_> {
         }
     }
 
-    fn add_columns_to_groups(
+    fn add_series_to_aggregation_groups(
         &self,
         aggregation: &AggregateNode,
         groups: &mut Groups,
@@ -126,13 +130,19 @@ impl Evaluator<'_> {
         let grouping = Grouping::from_aggregation(aggregation);
         let site = AggregationSite { span: aggregation.inner.span };
         let mut key = Vec::new();
-        self.stream_vector(&aggregation.inner, &mut |column| {
-            let has_name = self.delays_name_removal() || !column.drop_name;
+        self.evaluate_vector_to_sink(&aggregation.inner, &mut |column| {
+            let has_name = self.is_metric_name_removal_delayed() || !column.drop_name;
             grouping.write_group_key(&column.labels, has_name, &mut key);
             // The metric name is needed only for annotations about histograms.
             let name =
                 if has_name && !column.histograms.is_empty() { column.labels.metric_name() } else { "" };
-            groups.add_column(&key, column, name, site, &mut self.annotations.borrow_mut())
+            groups.add_series_to_aggregation_group(
+                &key,
+                column,
+                name,
+                site,
+                &mut self.annotations.borrow_mut(),
+            )
         })
     }
 

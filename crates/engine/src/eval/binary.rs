@@ -2,7 +2,7 @@
 
 use promql::ast::{BinaryOp, Span, ValueType, VectorMatching};
 
-use super::operators::{ComparisonMode, apply_to_floats, is_arithmetic, is_comparison};
+use super::operators::{ComparisonMode, apply_binary_op_to_floats, is_arithmetic, is_comparison};
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{Cell, Column};
@@ -10,7 +10,7 @@ use crate::plan::{BinaryNode, Node};
 
 impl Evaluator<'_> {
     /// Evaluates a binary operation with at least one vector operand.
-    pub(super) fn stream_binary_operation(
+    pub(super) fn evaluate_binary_operation(
         &self,
         binary: &BinaryNode,
         span: Span,
@@ -29,23 +29,23 @@ impl Evaluator<'_> {
                 let matching = binary.matching.as_ref().unwrap_or(&default);
                 match binary.op {
                     BinaryOp::And | BinaryOp::Or | BinaryOp::Unless => {
-                        self.stream_set_operation(binary, matching, sink)
+                        self.evaluate_set_operation(binary, matching, sink)
                     }
-                    _ => self.stream_vector_operation(binary, matching, span, sink),
+                    _ => self.evaluate_vector_vector_operation(binary, matching, span, sink),
                 }
             }
             (ValueType::Vector, _) => {
-                self.stream_vector_scalar_op(binary, &binary.lhs, &binary.rhs, false, span, sink)
+                self.evaluate_vector_scalar_operation(binary, &binary.lhs, &binary.rhs, false, span, sink)
             }
             (_, ValueType::Vector) => {
-                self.stream_vector_scalar_op(binary, &binary.rhs, &binary.lhs, true, span, sink)
+                self.evaluate_vector_scalar_operation(binary, &binary.rhs, &binary.lhs, true, span, sink)
             }
             _ => Err(EvalError::Invalid("expected an instant vector".into())),
         }
     }
 
     /// Evaluates `vector op scalar`, or `scalar op vector` if `swapped`.
-    fn stream_vector_scalar_op(
+    fn evaluate_vector_scalar_operation(
         &self,
         binary: &BinaryNode,
         vector: &Node,
@@ -57,16 +57,20 @@ impl Evaluator<'_> {
         let scalar = self.evaluate_scalar(scalar)?;
         let drops_name = is_arithmetic(binary.op) || binary.return_bool;
         let produce = |sink: &mut Sink<'_>| {
-            self.stream_vector(vector, &mut |column| {
-                self.apply_scalar_to_column(binary, column, &scalar, swapped, span);
+            self.evaluate_vector_to_sink(vector, &mut |column| {
+                self.apply_scalar_operation_to_series(binary, column, &scalar, swapped, span);
                 column.drop_name |= drops_name;
                 if !is_arithmetic(binary.op) && column.is_empty() { Ok(()) } else { sink(column) }
             })
         };
-        if drops_name { self.with_collisions_merged(vector, sink, produce) } else { produce(sink) }
+        if drops_name {
+            self.evaluate_merging_duplicate_label_sets(vector, sink, produce)
+        } else {
+            produce(sink)
+        }
     }
 
-    fn apply_scalar_to_column(
+    fn apply_scalar_operation_to_series(
         &self,
         binary: &BinaryNode,
         column: &mut Column,
@@ -79,10 +83,10 @@ impl Evaluator<'_> {
         if column.histograms.is_empty() && (is_arithmetic(op) || is_comparison(op)) {
             if swapped {
                 let mut values = scalar.to_vec();
-                apply_to_floats(op, &mut values, &column.floats, keep, true);
+                apply_binary_op_to_floats(op, &mut values, &column.floats, keep, true);
                 column.floats = values;
             } else {
-                apply_to_floats(op, &mut column.floats, scalar, keep, false);
+                apply_binary_op_to_floats(op, &mut column.floats, scalar, keep, false);
             }
             return;
         }
@@ -91,9 +95,9 @@ impl Evaluator<'_> {
             let Some(cell) = column.value_at(step) else { continue };
             let number = Cell::Float(*value);
             let outcome = if swapped {
-                self.apply_to_cells(op, &number, &cell, span)
+                self.apply_binary_op_to_samples(op, &number, &cell, span)
             } else {
-                self.apply_to_cells(op, &cell, &number, span)
+                self.apply_binary_op_to_samples(op, &cell, &number, span)
             };
             match outcome {
                 None => column.remove_value(step),

@@ -23,9 +23,10 @@ use crate::quantile::{
 #[derive(Debug)]
 struct HistogramSeries {
     labels: Labels,
-    /// The upper bound and column index of each classic bucket, ascending by bound.
+    /// The upper bound of each classic bucket and the index of its input series, ascending by
+    /// bound.
     buckets: Vec<(f64, usize)>,
-    /// The index of the column that has native histograms with the same labels.
+    /// The index of the input series that has native histograms with the same labels.
     native: Option<usize>,
 }
 
@@ -47,7 +48,7 @@ impl Evaluator<'_> {
         let [quantile, vector] = call.args.as_slice() else { return unexpected_arguments_error(call) };
         let values = self.evaluate_scalar(quantile)?;
         self.annotate_each_invalid_quantile(&values, quantile.span);
-        self.stream_histogram_statistics(vector, &[(None, Statistic::Quantile(values))], sink)
+        self.stream_quantiles_or_fractions(vector, &[(None, Statistic::Quantile(values))], sink)
     }
 
     pub(super) fn histogram_quantiles(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
@@ -74,13 +75,13 @@ impl Evaluator<'_> {
                 ));
             }
         }
-        self.stream_histogram_statistics(vector, &statistics, sink)
+        self.stream_quantiles_or_fractions(vector, &statistics, sink)
     }
 
     pub(super) fn histogram_fraction(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let [lower, upper, vector] = call.args.as_slice() else { return unexpected_arguments_error(call) };
         let statistic = Statistic::Fraction(self.evaluate_scalar(lower)?, self.evaluate_scalar(upper)?);
-        self.stream_histogram_statistics(vector, &[(None, statistic)], sink)
+        self.stream_quantiles_or_fractions(vector, &[(None, statistic)], sink)
     }
 
     fn annotate_each_invalid_quantile(&self, values: &[f64], span: Span) {
@@ -89,15 +90,15 @@ impl Evaluator<'_> {
         }
     }
 
-    fn stream_histogram_statistics(
+    fn stream_quantiles_or_fractions(
         &self,
         vector: &Node,
         statistics: &[LabeledStatistic],
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        self.with_collisions_merged(vector, sink, |sink| {
-            let columns = self.collect_vector(vector)?;
-            let histograms = self.group_into_histograms(&columns, vector.span);
+        self.evaluate_merging_duplicate_label_sets(vector, sink, |sink| {
+            let columns = self.evaluate_and_collect_vector(vector)?;
+            let histograms = self.group_series_into_histograms(&columns, vector.span);
             let mut buckets = Vec::new();
             let conflicts: Vec<Vec<bool>> = histograms
                 .iter()
@@ -106,7 +107,7 @@ impl Evaluator<'_> {
 
             for (label, statistic) in statistics {
                 for (histogram, conflicts) in histograms.iter().zip(&conflicts) {
-                    self.ctx.budget.check_may_continue()?;
+                    self.ctx.budget.check_cancellation_and_limits()?;
                     let mut labels = histogram.labels.clone();
                     if let Some((name, value)) = label {
                         let mut builder = LabelsBuilder::from_labels(&labels);
@@ -114,10 +115,10 @@ impl Evaluator<'_> {
                         labels = builder.build().map_err(|e| EvalError::Execution(e.to_string()))?;
                     }
 
-                    let mut column = Column::without_values(labels, self.num_steps());
+                    let mut column = Column::new_empty(labels, self.num_steps());
                     column.drop_name = true;
                     for step in (0..self.num_steps()).filter(|step| !conflicts[*step]) {
-                        self.compute_statistic_at_step(
+                        self.compute_quantile_or_fraction_at_step(
                             histogram,
                             &columns,
                             statistic,
@@ -136,7 +137,7 @@ impl Evaluator<'_> {
         })
     }
 
-    fn group_into_histograms(&self, columns: &Columns, span: Span) -> Vec<HistogramSeries> {
+    fn group_series_into_histograms(&self, columns: &Columns, span: Span) -> Vec<HistogramSeries> {
         let mut index_by_labels: HashMap<Labels, usize> = HashMap::new();
         let mut histograms: Vec<HistogramSeries> = Vec::new();
         let mut index_for = |labels: Labels, histograms: &mut Vec<HistogramSeries>| {
@@ -147,12 +148,12 @@ impl Evaluator<'_> {
         };
 
         for (column_index, column) in columns.list.iter().enumerate() {
-            let labels = self.effective_labels(column);
+            let labels = self.labels_after_name_removal(column);
             if column.histograms.iter().any(Option::is_some) {
                 let index = index_for(labels.clone().into_owned(), &mut histograms);
                 let existing = histograms[index].native;
                 histograms[index].native = Some(existing.map_or(column_index, |existing| {
-                    column_with_greater_labels(columns, existing, column_index)
+                    series_index_with_greater_labels(columns, existing, column_index)
                 }));
             }
             if column.floats.iter().all(|v| crate::column::is_absent(*v)) {
@@ -166,7 +167,7 @@ impl Evaluator<'_> {
                     histograms[index].buckets.push((upper, column_index));
                 }
                 _ => {
-                    let name = if self.delays_name_removal() { labels.metric_name() } else { "" };
+                    let name = if self.is_metric_name_removal_delayed() { labels.metric_name() } else { "" };
                     self.with_annotations(|n| n.add_bad_bucket_label_warning(name, le, span));
                 }
             }
@@ -199,7 +200,8 @@ impl Evaluator<'_> {
                 .iter()
                 .any(|(_, index)| !crate::column::is_absent(columns.list[*index].floats[step]));
             if classic && columns.list[native].histogram_at(step).is_some() {
-                let name = if self.delays_name_removal() { histogram.labels.metric_name() } else { "" };
+                let name =
+                    if self.is_metric_name_removal_delayed() { histogram.labels.metric_name() } else { "" };
                 self.with_annotations(|n| n.add_mixed_classic_native_warning(name, span));
                 *conflict = true;
             }
@@ -208,7 +210,7 @@ impl Evaluator<'_> {
     }
 
     #[allow(clippy::too_many_arguments, reason = "the state of the caller's loop")]
-    fn compute_statistic_at_step(
+    fn compute_quantile_or_fraction_at_step(
         &self,
         histogram: &HistogramSeries,
         columns: &Columns,
@@ -218,7 +220,7 @@ impl Evaluator<'_> {
         span: Span,
         out: &mut Column,
     ) {
-        let name = if self.delays_name_removal() { histogram.labels.metric_name() } else { "" };
+        let name = if self.is_metric_name_removal_delayed() { histogram.labels.metric_name() } else { "" };
         if let Some(h) = histogram.native.and_then(|index| columns.list[index].histogram_at(step)) {
             let (value, nan_effect) = match statistic {
                 Statistic::Quantile(q) if q[step].to_bits() == SKIPPED_QUANTILE => return,
@@ -258,7 +260,7 @@ impl Evaluator<'_> {
                 let (value, forced) = classic_histogram_quantile(q[step], buckets);
                 if let Some(forced) = forced {
                     self.with_annotations(|n| {
-                        n.add_forced_monotonicity_info(name, self.grid.time_at(step), forced, span)
+                        n.add_forced_monotonicity_info(name, self.grid.time_at_step(step), forced, span)
                     });
                 }
                 value
@@ -270,8 +272,8 @@ impl Evaluator<'_> {
     }
 }
 
-/// Returns the index of whichever of two columns sorts later by labels.
-fn column_with_greater_labels(columns: &Columns, a: usize, b: usize) -> usize {
+/// Returns whichever of the input series indexes `a` and `b` has the labels that sort later.
+fn series_index_with_greater_labels(columns: &Columns, a: usize, b: usize) -> usize {
     if columns.list[a].labels > columns.list[b].labels { a } else { b }
 }
 

@@ -31,8 +31,8 @@ impl Evaluator<'_> {
         let mut groups = Groups::new(aggregation.op, steps, &self.ctx.budget);
         let mut key = Vec::new();
 
-        self.stream_vector(&aggregation.inner, &mut |column| {
-            let labels = self.effective_labels(column).into_owned();
+        self.evaluate_vector_to_sink(&aggregation.inner, &mut |column| {
+            let labels = self.labels_after_name_removal(column).into_owned();
             let mut builder = LabelsBuilder::from_labels(&labels);
             let mut previous_bits: Option<u64> = None;
             for step in 0..steps {
@@ -61,9 +61,9 @@ impl Evaluator<'_> {
     }
 }
 
-/// Increments the count of the group `key` at `step`.
+/// Increments the series count of the aggregation group `key` at the query step `step`.
 fn increment_group_count(groups: &mut Groups, key: &[u8], step: usize) -> Result<(), EvalError> {
-    if let State::Count(counts) = &mut groups.get_or_insert(key)?.state {
+    if let State::Count(counts) = &mut groups.get_or_create_group_accumulator(key)?.state {
         counts[step] += 1;
     }
     Ok(())

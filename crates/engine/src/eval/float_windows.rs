@@ -52,7 +52,7 @@ impl FloatWindows {
     /// stops the query.
     ///
     /// `func`, `grid` and `slide` must be the same in every call.
-    pub(super) fn evaluate_fast_path(
+    pub(super) fn evaluate_range_function_fast_path(
         &mut self,
         func: RangeFn,
         (grid, slide): (StepGrid, WindowSlide),
@@ -63,7 +63,7 @@ impl FloatWindows {
     ) -> Result<bool, Failure> {
         if self.timestamps != series.timestamps || self.omitted != series.omitted {
             self.omitted.clone_from(&series.omitted);
-            self.compute_windows(func, grid, slide, &series.timestamps);
+            self.compute_step_windows(func, grid, slide, &series.timestamps);
         }
 
         let values = series.values.as_slice();
@@ -77,9 +77,9 @@ impl FloatWindows {
                         // The work is metered only if the whole window is scanned for counter
                         // resets. Otherwise a rate reads just the first and last sample.
                         if is_counter && !never_decreases {
-                            meter.record_work(window.len())?;
+                            meter.count_samples_and_check_budget(window.len())?;
                         }
-                        *out = extrapolation.extrapolate_values(
+                        *out = extrapolation.extrapolate_rate_or_delta(
                             &values[window.clone()],
                             is_counter,
                             never_decreases,
@@ -90,27 +90,33 @@ impl FloatWindows {
             RangeFn::SumOverTime | RangeFn::AvgOverTime if self.compute_exact_prefix_sums(values) => {
                 let divisor =
                     |w: &Range<usize>| if func == RangeFn::SumOverTime { 1.0 } else { w.len() as f64 };
-                self.map_window_ranges(out, |w| {
+                self.map_window_index_ranges(out, |w| {
                     (self.prefix_sums[w.end] - self.prefix_sums[w.start]) / divisor(&w)
                 });
             }
             RangeFn::SumOverTime => self.map_window_values(values, out, meter, kahan::compensated_sum)?,
             RangeFn::AvgOverTime => self.map_window_values(values, out, meter, kahan::compensated_mean)?,
             RangeFn::MinOverTime => {
-                self.map_window_values(values, out, meter, |w| extreme_value(w, |v, best| v < best))?
+                self.map_window_values(values, out, meter, |w| min_or_max_value(w, |v, best| v < best))?
             }
             RangeFn::MaxOverTime => {
-                self.map_window_values(values, out, meter, |w| extreme_value(w, |v, best| v > best))?
+                self.map_window_values(values, out, meter, |w| min_or_max_value(w, |v, best| v > best))?
             }
-            RangeFn::CountOverTime => self.map_window_ranges(out, |w| w.len() as f64),
-            RangeFn::PresentOverTime => self.map_window_ranges(out, |_| 1.0),
-            RangeFn::LastOverTime => self.map_window_ranges(out, |w| values[w.end - 1]),
+            RangeFn::CountOverTime => self.map_window_index_ranges(out, |w| w.len() as f64),
+            RangeFn::PresentOverTime => self.map_window_index_ranges(out, |_| 1.0),
+            RangeFn::LastOverTime => self.map_window_index_ranges(out, |w| values[w.end - 1]),
             _ => return Ok(false),
         }
         Ok(true)
     }
 
-    fn compute_windows(&mut self, func: RangeFn, grid: StepGrid, slide: WindowSlide, timestamps: &[i64]) {
+    fn compute_step_windows(
+        &mut self,
+        func: RangeFn,
+        grid: StepGrid,
+        slide: WindowSlide,
+        timestamps: &[i64],
+    ) {
         timestamps.clone_into(&mut self.timestamps);
         self.windows.clear();
         self.extrapolations.clear();
@@ -124,7 +130,7 @@ impl FloatWindows {
         let mut omitted = 0;
 
         for step in 0..grid.count {
-            let end = slide.time.apply(grid.time_at(step));
+            let end = slide.time.evaluation_time_for_step(grid.time_at_step(step));
             let start = end.saturating_sub(slide.range);
             while to < timestamps.len() && timestamps[to] <= end {
                 to += 1;
@@ -140,7 +146,7 @@ impl FloatWindows {
                 while let Some((_, count)) = leaving.next_if(|(time, _)| *time <= start) {
                     omitted -= count;
                 }
-                self.extrapolations.push(Extrapolation::for_window(
+                self.extrapolations.push(Extrapolation::from_window_timestamps(
                     &timestamps[from..to],
                     omitted,
                     start,
@@ -169,7 +175,7 @@ impl FloatWindows {
     /// Applies `f` to the sample index range of every non-empty window, and writes the results to
     /// `out`.
     #[inline(always)]
-    fn map_window_ranges(&self, out: &mut [f64], f: impl Fn(Range<usize>) -> f64) {
+    fn map_window_index_ranges(&self, out: &mut [f64], f: impl Fn(Range<usize>) -> f64) {
         for (out, window) in out.iter_mut().zip(&self.windows).filter(|(_, w)| w.start < w.end) {
             *out = f(window.clone());
         }
@@ -186,7 +192,7 @@ impl FloatWindows {
         f: impl Fn(&[f64]) -> f64,
     ) -> Result<(), Failure> {
         for (out, window) in out.iter_mut().zip(&self.windows).filter(|(_, w)| w.start < w.end) {
-            meter.record_work(window.len())?;
+            meter.count_samples_and_check_budget(window.len())?;
             *out = f(&values[window.clone()]);
         }
         Ok(())
@@ -196,7 +202,7 @@ impl FloatWindows {
 /// Returns the minimum or maximum of `values`, as defined by `is_better`. Any number is preferred
 /// to NaN.
 #[inline(always)]
-fn extreme_value(values: &[f64], is_better: impl Fn(f64, f64) -> bool) -> f64 {
+fn min_or_max_value(values: &[f64], is_better: impl Fn(f64, f64) -> bool) -> f64 {
     let mut best = values[0];
     for value in values {
         if is_better(*value, best) || best.is_nan() {
@@ -233,7 +239,7 @@ mod tests {
                 let reference = if func == RangeFn::SumOverTime { kahan::compensated_sum } else { kahan::compensated_mean };
                 let mut out = vec![0.0; grid.count];
                 let meter = Meter::new(&budget);
-                prop_assert!(FloatWindows::default().evaluate_fast_path(func, (grid, slide), &series, false, &mut out, meter).unwrap());
+                prop_assert!(FloatWindows::default().evaluate_range_function_fast_path(func, (grid, slide), &series, false, &mut out, meter).unwrap());
                 for (step, actual) in out.iter().enumerate() {
                     prop_assert_eq!(actual.to_bits(), reference(&series.values[step.saturating_sub(4)..=step]).to_bits());
                 }

@@ -16,7 +16,7 @@ use crate::math;
 use crate::plan::{Call, Kind, Node};
 
 /// Returns the implementation of an element-wise PromQL math function, such as `abs` or `ln`.
-fn float_function(function: FloatFn) -> fn(f64) -> f64 {
+fn math_function_implementation(function: FloatFn) -> fn(f64) -> f64 {
     match function {
         FloatFn::Abs => f64::abs,
         FloatFn::Ceil => f64::ceil,
@@ -45,7 +45,7 @@ fn float_function(function: FloatFn) -> fn(f64) -> f64 {
 }
 
 /// Returns the implementation of a date function.
-fn date_function(function: DateFn) -> fn(CivilTime) -> i64 {
+fn date_function_implementation(function: DateFn) -> fn(CivilTime) -> i64 {
     match function {
         DateFn::DaysInMonth => |c| c.days_in_month().into(),
         DateFn::DayOfMonth => |c| c.day.into(),
@@ -59,7 +59,7 @@ fn date_function(function: DateFn) -> fn(CivilTime) -> i64 {
 }
 
 /// Returns the implementation of a function that maps a native histogram to a float.
-fn histogram_function(function: HistogramFn) -> fn(&model::Histogram) -> f64 {
+fn histogram_function_implementation(function: HistogramFn) -> fn(&model::Histogram) -> f64 {
     match function {
         HistogramFn::Count => |h| h.count,
         HistogramFn::Sum => |h| h.sum,
@@ -94,17 +94,24 @@ fn wrong_return_type_error(call: &Call) -> EvalError {
 
 impl Evaluator<'_> {
     /// Evaluates a function call that returns a vector.
-    pub(super) fn stream_call(&self, call: &Call, span: Span, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn evaluate_vector_function_call(
+        &self,
+        call: &Call,
+        span: Span,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         match call.function.action {
-            Action::Range(function) => self.stream_range_call(call, function, sink),
-            Action::AbsentOverTime => self.stream_absent_over_time(call, sink),
+            Action::Range(function) => self.evaluate_range_function_call(call, function, sink),
+            Action::AbsentOverTime => self.evaluate_absent_over_time(call, sink),
             Action::Float(function) => {
-                let f = float_function(function);
+                let f = math_function_implementation(function);
                 self.map_float_samples(&call.args[0], sink, |_, v| f(v))
             }
-            Action::Date(function) => self.stream_date_function(call, date_function(function), sink),
+            Action::Date(function) => {
+                self.evaluate_date_function(call, date_function_implementation(function), sink)
+            }
             Action::Histogram(function) => {
-                self.map_histogram_samples(&call.args[0], histogram_function(function), sink)
+                self.map_histogram_samples(&call.args[0], histogram_function_implementation(function), sink)
             }
             // Unreachable in practice: the parser rejects a scalar where a vector is expected.
             Action::Scalar(_) | Action::Query(_) => Err(wrong_return_type_error(call)),
@@ -112,23 +119,25 @@ impl Evaluator<'_> {
                 let floats = self.evaluate_scalar(&call.args[0])?;
                 sink(&mut Column { floats, ..Column::default() })
             }
-            Action::Absent => self.stream_absent(&call.args[0], sink),
-            Action::Timestamp => self.stream_timestamps(call, SampleProperty::Time, sink),
-            Action::StartTimestamp => self.stream_timestamps(call, SampleProperty::Start, sink),
-            Action::Round => self.stream_round(call, sink),
-            Action::Clamp => self.stream_clamp(Some(&call.args[1]), Some(&call.args[2]), &call.args[0], sink),
-            Action::ClampMin => self.stream_clamp(Some(&call.args[1]), None, &call.args[0], sink),
-            Action::ClampMax => self.stream_clamp(None, Some(&call.args[1]), &call.args[0], sink),
+            Action::Absent => self.evaluate_absent_function(&call.args[0], sink),
+            Action::Timestamp => self.evaluate_timestamp_function(call, SampleProperty::Time, sink),
+            Action::StartTimestamp => self.evaluate_timestamp_function(call, SampleProperty::Start, sink),
+            Action::Round => self.evaluate_round_function(call, sink),
+            Action::Clamp => {
+                self.evaluate_clamp_function(Some(&call.args[1]), Some(&call.args[2]), &call.args[0], sink)
+            }
+            Action::ClampMin => self.evaluate_clamp_function(Some(&call.args[1]), None, &call.args[0], sink),
+            Action::ClampMax => self.evaluate_clamp_function(None, Some(&call.args[1]), &call.args[0], sink),
             Action::Sort => self.stream_sorted(call, SortKey::Value, false, span, sink),
             Action::SortDesc => self.stream_sorted(call, SortKey::Value, true, span, sink),
             Action::SortByLabel => self.stream_sorted(call, SortKey::Labels, false, span, sink),
             Action::SortByLabelDesc => self.stream_sorted(call, SortKey::Labels, true, span, sink),
-            Action::LabelReplace => self.label_replace(call, sink),
-            Action::LabelJoin => self.label_join(call, sink),
+            Action::LabelReplace => self.evaluate_label_replace(call, sink),
+            Action::LabelJoin => self.evaluate_label_join(call, sink),
             Action::HistogramQuantile => self.histogram_quantile(call, sink),
             Action::HistogramQuantiles => self.histogram_quantiles(call, sink),
             Action::HistogramFraction => self.histogram_fraction(call, sink),
-            Action::Info => self.stream_info(call, sink),
+            Action::Info => self.evaluate_info_function(call, sink),
         }
     }
 
@@ -150,7 +159,7 @@ impl Evaluator<'_> {
             ScalarFn::FromVector => {
                 let mut series_counts = vec![0u8; self.num_steps()];
                 let mut values = vec![f64::NAN; self.num_steps()];
-                self.stream_vector(&call.args[0], &mut |column| {
+                self.evaluate_vector_to_sink(&call.args[0], &mut |column| {
                     for (step, value) in column.floats.iter().enumerate().filter(|(_, v)| !is_absent(**v)) {
                         series_counts[step] = series_counts[step].saturating_add(1);
                         values[step] = if series_counts[step] == 1 { *value } else { f64::NAN };
@@ -170,8 +179,8 @@ impl Evaluator<'_> {
         sink: &mut Sink<'_>,
         f: impl Fn(usize, f64) -> f64,
     ) -> Result<(), EvalError> {
-        self.with_collisions_merged(input, sink, |sink| {
-            self.stream_vector(input, &mut |column| {
+        self.evaluate_merging_duplicate_label_sets(input, sink, |sink| {
+            self.evaluate_vector_to_sink(input, &mut |column| {
                 column.histograms.clear();
                 column.drop_name = true;
                 for (step, value) in column.floats.iter_mut().enumerate() {
@@ -189,8 +198,8 @@ impl Evaluator<'_> {
         f: fn(&model::Histogram) -> f64,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        self.with_collisions_merged(input, sink, |sink| {
-            self.stream_vector(input, &mut |column| {
+        self.evaluate_merging_duplicate_label_sets(input, sink, |sink| {
+            self.evaluate_vector_to_sink(input, &mut |column| {
                 for step in 0..column.floats.len() {
                     column.floats[step] = column.histogram_at(step).map_or(ABSENT, |h| f(h));
                 }
@@ -201,7 +210,7 @@ impl Evaluator<'_> {
         })
     }
 
-    fn stream_round(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    fn evaluate_round_function(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         // Multiplying by the inverse of `to_nearest` causes fewer rounding errors than dividing by
         // it.
         let inverse: Vec<f64> = match call.args.get(1) {
@@ -213,7 +222,7 @@ impl Evaluator<'_> {
         })
     }
 
-    fn stream_clamp(
+    fn evaluate_clamp_function(
         &self,
         low: Option<&Node>,
         high: Option<&Node>,
@@ -232,7 +241,7 @@ impl Evaluator<'_> {
         })
     }
 
-    fn stream_date_function(
+    fn evaluate_date_function(
         &self,
         call: &Call,
         f: fn(CivilTime) -> i64,
@@ -245,9 +254,9 @@ impl Evaluator<'_> {
         self.map_float_samples(input, sink, |_, v| f(CivilTime::from_seconds(math::go_int64(v))) as f64)
     }
 
-    fn stream_absent(&self, arg: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    fn evaluate_absent_function(&self, arg: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let mut missing = vec![1.0; self.num_steps()];
-        self.stream_vector(arg, &mut |column| {
+        self.evaluate_vector_to_sink(arg, &mut |column| {
             for (step, missing) in missing.iter_mut().enumerate() {
                 if column.has_value(step) {
                     *missing = ABSENT;
@@ -264,7 +273,7 @@ impl Evaluator<'_> {
         if column.is_empty() { Ok(()) } else { sink(&mut column) }
     }
 
-    fn stream_timestamps(
+    fn evaluate_timestamp_function(
         &self,
         call: &Call,
         property: SampleProperty,
@@ -272,7 +281,7 @@ impl Evaluator<'_> {
     ) -> Result<(), EvalError> {
         let arg = &call.args[0];
         let is_start = property == SampleProperty::Start;
-        self.with_collisions_merged(arg, sink, |sink| {
+        self.evaluate_merging_duplicate_label_sets(arg, sink, |sink| {
             let mut emit = |column: &mut Column| {
                 column.drop_name = true;
                 sink(column)
@@ -280,10 +289,10 @@ impl Evaluator<'_> {
             match &arg.kind {
                 Kind::Select(_) if is_start && !self.ctx.features.use_start_timestamps => Ok(()),
                 Kind::Select(select) if !arg.evaluate_once => {
-                    self.stream_selector_property(select, property, arg.span, &mut emit)
+                    self.evaluate_instant_selector_property(select, property, arg.span, &mut emit)
                 }
                 _ if is_start => Ok(()),
-                _ => self.stream_vector(arg, &mut |column| {
+                _ => self.evaluate_vector_to_sink(arg, &mut |column| {
                     for (step, time) in step_times(self.grid).enumerate() {
                         column.floats[step] =
                             if column.has_value(step) { time as f64 / 1000.0 } else { ABSENT };

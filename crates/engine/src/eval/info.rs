@@ -38,7 +38,7 @@ impl DataLabelMatchers {
 /// With only negative matchers, the name must also end in `_info`. Otherwise `matchers` is returned
 /// unchanged.
 pub fn info_name_matchers(matchers: Vec<Matcher>) -> Result<Vec<Matcher>, EvalError> {
-    if matchers.iter().any(|m| matches!(m.op(), MatchOp::Equal | MatchOp::Regex)) {
+    if matchers.iter().any(|m| matches!(m.match_op(), MatchOp::Equal | MatchOp::Regex)) {
         return Ok(matchers);
     }
     if matchers.is_empty() {
@@ -67,7 +67,7 @@ pub(crate) fn info_matchers(call: &Call) -> Result<Vec<Matcher>, EvalError> {
 }
 
 /// Returns the `@` time or offset at which an `info` call reads its info series.
-pub(crate) fn info_time_shift(call: &Call) -> TimeShift {
+pub(crate) fn info_call_time_shift(call: &Call) -> TimeShift {
     match call.args.first().map(Node::selector_evaluation_time) {
         Some(ReferenceTime::Fixed(time)) => TimeShift { at: Some(time), offset: 0 },
         Some(ReferenceTime::Before(offset)) => TimeShift { at: None, offset },
@@ -81,27 +81,27 @@ fn identifying_label_values(labels: &Labels) -> [String; 2] {
 }
 
 impl Evaluator<'_> {
-    pub(super) fn stream_info(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn evaluate_info_function(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let [base, ..] = call.args.as_slice() else {
             return Err(EvalError::Invalid("expected an argument in call to function \"info\"".into()));
         };
-        let shift = info_time_shift(call);
+        let shift = info_call_time_shift(call);
         let (name_matchers, data) = split_info_matchers(call)?;
         let data_matchers = DataLabelMatchers { matchers: data };
 
-        let mut columns = self.collect_vector(base)?;
+        let mut columns = self.evaluate_and_collect_vector(base)?;
         columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
 
         // Input series that are info series themselves get no labels added.
         let is_info = |c: &Column| {
-            let labels = self.effective_labels(c);
+            let labels = self.labels_after_name_removal(c);
             name_matchers.iter().all(|m| m.matches(labels.metric_name()))
         };
         let targets: Vec<[String; 2]> = columns
             .list
             .iter()
             .filter(|c| !is_info(c))
-            .map(|c| identifying_label_values(&self.effective_labels(c)))
+            .map(|c| identifying_label_values(&self.labels_after_name_removal(c)))
             .collect();
         let infos = self.read_info_series(&targets, &name_matchers, &data_matchers, shift)?;
 
@@ -112,13 +112,13 @@ impl Evaluator<'_> {
 
         let mut out = Columns::new(&self.ctx.budget);
         for column in &columns.list {
-            self.ctx.budget.check_may_continue()?;
+            self.ctx.budget.check_cancellation_and_limits()?;
             if is_info(column) {
                 out.push(column.clone())?;
                 continue;
             }
             let candidates = by_target
-                .get(&identifying_label_values(&self.effective_labels(column)))
+                .get(&identifying_label_values(&self.labels_after_name_removal(column)))
                 .map_or(&[][..], Vec::as_slice);
             self.add_info_labels(column, candidates, &infos, &data_matchers, &mut out)?;
         }
@@ -156,15 +156,15 @@ impl Evaluator<'_> {
 
         let lookback = self.ctx.lookback_ms;
         let range = TimeRange {
-            after: shift.apply(self.grid.start).saturating_sub(lookback),
-            until: shift.apply(self.grid.end()),
+            after: shift.evaluation_time_for_step(self.grid.start).saturating_sub(lookback),
+            until: shift.evaluation_time_for_step(self.grid.last_step_time()),
         };
         let mut infos = Vec::new();
         self.read_series(&matchers, range, &mut |data| {
             let mut sample_times = vec![None; self.num_steps()];
             let mut next = 0;
             for (step, time) in step_times(self.grid).enumerate() {
-                let time = shift.apply(time);
+                let time = shift.evaluation_time_for_step(time);
                 while next < data.timestamps.len() && data.timestamps[next] <= time {
                     next += 1;
                 }
@@ -187,7 +187,7 @@ impl Evaluator<'_> {
                 }
             }
 
-            if let Some(counts) = self.step_counts() {
+            if let Some(counts) = self.per_step_sample_counts() {
                 for (step, _) in sample_times.iter().enumerate().filter(|(_, timestamp)| timestamp.is_some())
                 {
                     counts.add_samples(step, 1, 1);
@@ -213,7 +213,7 @@ impl Evaluator<'_> {
         data_matchers: &DataLabelMatchers,
         out: &mut Columns,
     ) -> Result<(), EvalError> {
-        let base = self.effective_labels(column).into_owned();
+        let base = self.labels_after_name_removal(column).into_owned();
         let mut variants: Vec<(Vec<usize>, Column)> = Vec::new();
         for step in 0..self.num_steps() {
             let Some(cell) = column.value_at(step) else { continue };
@@ -226,10 +226,8 @@ impl Evaluator<'_> {
                 Some(index) => index,
                 None => {
                     let labels = merge_info_labels(&base, &chosen, infos, data_matchers)?;
-                    let empty = Column {
-                        drop_name: column.drop_name,
-                        ..Column::without_values(labels, self.num_steps())
-                    };
+                    let empty =
+                        Column { drop_name: column.drop_name, ..Column::new_empty(labels, self.num_steps()) };
                     variants.push((chosen, empty));
                     variants.len() - 1
                 }

@@ -1,4 +1,4 @@
-//! The PromQL functions `label_replace` and `label_join`, and the result labels of `absent`.
+//! The PromQL functions `evaluate_label_replace` and `evaluate_label_join`, and the result labels of `absent`.
 
 use model::{Labels, LabelsBuilder, MatchOp, Matcher};
 
@@ -15,7 +15,7 @@ pub(super) fn labels_for_absent(matchers: &[Matcher]) -> Result<Labels, EvalErro
     let mut builder = LabelsBuilder::new();
     let mut seen: Vec<&str> = Vec::new();
     for matcher in matchers.iter().filter(|m| !is_metadata_label(m.name())) {
-        if matcher.op() == MatchOp::Equal && !seen.contains(&matcher.name()) {
+        if matcher.match_op() == MatchOp::Equal && !seen.contains(&matcher.name()) {
             builder.set(matcher.name(), matcher.value());
             seen.push(matcher.name());
         } else {
@@ -67,7 +67,7 @@ fn expand_replacement_template(template: &str, captures: &regex::Captures<'_>, o
 }
 
 impl Evaluator<'_> {
-    pub(super) fn label_replace(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn evaluate_label_replace(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let [vector, rest @ ..] = call.args.as_slice() else { return reject_string_arguments(call) };
         let texts: Vec<&str> = rest.iter().filter_map(string_argument).collect();
         let [destination, replacement, source_label, pattern] = texts[..] else {
@@ -84,7 +84,7 @@ impl Evaluator<'_> {
         }
 
         let mut value = String::new();
-        self.stream_relabeled(vector, sink, |labels| {
+        self.set_label_on_each_series(vector, sink, |labels| {
             let source = labels.get(source_label).unwrap_or("");
             let captures = regex.captures(source)?;
             value.clear();
@@ -93,7 +93,7 @@ impl Evaluator<'_> {
         })
     }
 
-    pub(super) fn label_join(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn evaluate_label_join(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let [vector, rest @ ..] = call.args.as_slice() else { return reject_string_arguments(call) };
         let texts: Vec<&str> = rest.iter().filter_map(string_argument).collect();
         let [destination, separator, sources @ ..] = &texts[..] else {
@@ -110,25 +110,25 @@ impl Evaluator<'_> {
             )));
         }
 
-        self.stream_relabeled(vector, sink, |labels| {
+        self.set_label_on_each_series(vector, sink, |labels| {
             let values: Vec<&str> = sources.iter().map(|name| labels.get(name).unwrap_or("")).collect();
             Some((destination, values.join(separator)))
         })
     }
 
-    /// Sets one label, whose name and value `change` returns, on each column of `vector`. Then
-    /// merges columns that now have the same labels.
-    fn stream_relabeled<'t>(
+    /// Sets one label, whose name and value `change` returns, on each series of `vector`. Then
+    /// merges series that now have the same labels.
+    fn set_label_on_each_series<'t>(
         &self,
         vector: &crate::plan::Node,
         sink: &mut Sink<'_>,
         mut change: impl FnMut(&Labels) -> Option<(&'t str, String)>,
     ) -> Result<(), EvalError> {
         let mut relabeled = Columns::new(&self.ctx.budget);
-        self.stream_vector(vector, &mut |column| {
-            let labels = self.effective_labels(column).into_owned();
+        self.evaluate_vector_to_sink(vector, &mut |column| {
+            let labels = self.labels_after_name_removal(column).into_owned();
             let mut column = std::mem::take(column);
-            if !self.delays_name_removal() {
+            if !self.is_metric_name_removal_delayed() {
                 column.drop_name = false;
             }
 

@@ -5,7 +5,7 @@ use model::Labels;
 use promql::ast::{BinaryOp, Cardinality, Span, VectorMatching};
 
 use super::name_removal::{is_metadata_label, without_metadata_labels};
-use super::operators::{ComparisonMode, apply_to_floats, is_arithmetic, is_comparison};
+use super::operators::{ComparisonMode, apply_binary_op_to_floats, is_arithmetic, is_comparison};
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{ABSENT, Cell, Column, Columns};
@@ -21,34 +21,44 @@ struct MatchGroup {
 
 /// Writes the signature of a series to `bytes`: the encoded labels that take part in the match.
 /// `has_name` is false if the series' metric name has been dropped.
-fn write_signature(labels: &Labels, has_name: bool, matching: &VectorMatching, bytes: &mut Vec<u8>) {
+fn write_vector_matching_signature(
+    labels: &Labels,
+    has_name: bool,
+    matching: &VectorMatching,
+    bytes: &mut Vec<u8>,
+) {
     bytes.clear();
     for (name, _, pair) in raw_label_pairs(labels) {
-        if is_matching_label(name, matching) && (has_name || !is_metadata_label(name)) {
+        if is_vector_matching_label(name, matching) && (has_name || !is_metadata_label(name)) {
             bytes.extend_from_slice(pair);
         }
     }
 }
 
 /// Whether the label `name` is used for vector matching, according to `on` or `ignoring`.
-fn is_matching_label(name: &[u8], matching: &VectorMatching) -> bool {
+fn is_vector_matching_label(name: &[u8], matching: &VectorMatching) -> bool {
     let listed = matching.labels.iter().any(|l| l.as_bytes() == name);
     if matching.on { listed } else { !listed && !is_metadata_label(name) }
 }
 
-fn matched_labels(labels: &Labels, matching: &VectorMatching) -> Labels {
-    labels.filter_by_name(|name| is_matching_label(name.as_bytes(), matching))
+fn vector_matching_labels(labels: &Labels, matching: &VectorMatching) -> Labels {
+    labels.filter_labels_by_name(|name| is_vector_matching_label(name.as_bytes(), matching))
 }
 
 impl Evaluator<'_> {
-    fn group_by_signature(&self, lhs: &Columns, rhs: &Columns, matching: &VectorMatching) -> Vec<MatchGroup> {
+    fn group_series_by_matching_signature(
+        &self,
+        lhs: &Columns,
+        rhs: &Columns,
+        matching: &VectorMatching,
+    ) -> Vec<MatchGroup> {
         let mut by_signature: HashMap<Vec<u8>, usize> = HashMap::new();
         let mut groups: Vec<MatchGroup> = Vec::new();
         let mut bytes = Vec::new();
         let mut group_index_for = |column: &Column, groups: &mut Vec<MatchGroup>| {
-            write_signature(
+            write_vector_matching_signature(
                 &column.labels,
-                self.delays_name_removal() || !column.drop_name,
+                self.is_metric_name_removal_delayed() || !column.drop_name,
                 matching,
                 &mut bytes,
             );
@@ -72,15 +82,15 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates the set operators `and`, `or` and `unless`.
-    pub(super) fn stream_set_operation(
+    pub(super) fn evaluate_set_operation(
         &self,
         binary: &BinaryNode,
         matching: &VectorMatching,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        let mut lhs = self.collect_vector(&binary.lhs)?;
-        let mut rhs = self.collect_vector(&binary.rhs)?;
-        let groups = self.group_by_signature(&lhs, &rhs, matching);
+        let mut lhs = self.evaluate_and_collect_vector(&binary.lhs)?;
+        let mut rhs = self.evaluate_and_collect_vector(&binary.rhs)?;
+        let groups = self.group_series_by_matching_signature(&lhs, &rhs, matching);
 
         let presence_by_step = |columns: &Columns, indices: &[usize]| {
             let mut present = vec![false; self.num_steps()];
@@ -110,14 +120,14 @@ impl Evaluator<'_> {
         result.list.retain(|column| !column.is_empty());
         if binary.op == BinaryOp::Or {
             for mut column in rhs.list.drain(..).filter(|column| !column.is_empty()) {
-                if !self.delays_name_removal() {
-                    column.labels = self.effective_labels(&column).into_owned();
+                if !self.is_metric_name_removal_delayed() {
+                    column.labels = self.labels_after_name_removal(&column).into_owned();
                 }
                 result.push(column)?;
             }
-            if !self.delays_name_removal() {
+            if !self.is_metric_name_removal_delayed() {
                 for column in &mut result.list {
-                    column.labels = self.effective_labels(column).into_owned();
+                    column.labels = self.labels_after_name_removal(column).into_owned();
                 }
             }
             result = self.merge_equal_label_sets(result)?;
@@ -126,15 +136,15 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates an arithmetic, comparison or histogram trim operator between two vectors.
-    pub(super) fn stream_vector_operation(
+    pub(super) fn evaluate_vector_vector_operation(
         &self,
         binary: &BinaryNode,
         matching: &VectorMatching,
         span: Span,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        let mut lhs = self.collect_vector(&binary.lhs)?;
-        let mut rhs = self.collect_vector(&binary.rhs)?;
+        let mut lhs = self.evaluate_and_collect_vector(&binary.lhs)?;
+        let mut rhs = self.evaluate_and_collect_vector(&binary.rhs)?;
         let mut joined = self.join_vectors(binary, matching, span, (&lhs, &rhs), false);
         if matches!(joined, Err(EvalError::Execution(_))) {
             // Which matching error is found first depends on the series order. For a deterministic
@@ -142,7 +152,7 @@ impl Evaluator<'_> {
             for side in [&mut lhs, &mut rhs] {
                 // Sort by the labels without dropped metric names, because one node may already
                 // have removed such a name from its columns while another has not.
-                side.list.sort_by_cached_key(|column| self.effective_labels(column).into_owned());
+                side.list.sort_by_cached_key(|column| self.labels_after_name_removal(column).into_owned());
             }
             joined = self.join_vectors(binary, matching, span, (&lhs, &rhs), true);
         }
@@ -188,9 +198,9 @@ impl Evaluator<'_> {
         };
 
         let mut smallest_error: Option<String> = None;
-        for group in self.group_by_signature(many, one, matching) {
-            self.ctx.budget.check_may_continue()?;
-            match join.join_match_group(&group) {
+        for group in self.group_series_by_matching_signature(many, one, matching) {
+            self.ctx.budget.check_cancellation_and_limits()?;
+            match join.join_series_in_match_group(&group) {
                 Err(EvalError::Execution(text)) if continue_after_errors => {
                     smallest_error =
                         Some(smallest_error.map_or(text.clone(), |smallest_error| smallest_error.min(text)));
@@ -224,9 +234,9 @@ struct Join<'j, 'e> {
 }
 
 impl Join<'_, '_> {
-    fn join_match_group(&mut self, group: &MatchGroup) -> Result<(), EvalError> {
+    fn join_series_in_match_group(&mut self, group: &MatchGroup) -> Result<(), EvalError> {
         if group.right.len() > 1 {
-            self.check_one_side_is_unique(&group.right)?;
+            self.reject_many_to_many_matching(&group.right)?;
         }
 
         let steps = self.eval.num_steps();
@@ -238,43 +248,55 @@ impl Join<'_, '_> {
 
         for left in &group.left {
             for right in &group.right {
-                self.eval.ctx.budget.check_may_continue()?;
+                self.eval.ctx.budget.check_cancellation_and_limits()?;
                 let l = &self.many.list[*left];
                 let r = &self.one.list[*right];
-                let labels =
-                    self.result_labels(&self.eval.effective_labels(l), &self.eval.effective_labels(r));
-                let (column, hits) = self.apply_to_columns(l, r, labels, !is_single_match);
-                self.record_matches(&mut matched, &mut matched_by_labels, &column, hits)?;
-                self.push_if_not_empty(column)?;
+                let labels = self.joined_series_labels(
+                    &self.eval.labels_after_name_removal(l),
+                    &self.eval.labels_after_name_removal(r),
+                );
+                let (column, hits) = self.apply_binary_op_to_series_pair(l, r, labels, !is_single_match);
+                self.mark_steps_rejecting_duplicate_matches(
+                    &mut matched,
+                    &mut matched_by_labels,
+                    &column,
+                    hits,
+                )?;
+                self.push_result_series_unless_empty(column)?;
             }
             if let Some(fill) = self.fill_one {
                 let l = &self.many.list[*left];
-                let labels = self.eval.effective_labels(l);
-                let mut filler = Column::without_values(matched_labels(&labels, self.matching), steps);
+                let labels = self.eval.labels_after_name_removal(l);
+                let mut filler = Column::new_empty(vector_matching_labels(&labels, self.matching), steps);
                 let needs_fill = |step: usize| !group.right.iter().any(|r| self.one.list[*r].has_value(step));
                 (0..steps).filter(|step| needs_fill(*step)).for_each(|step| filler.floats[step] = fill);
-                let result = self.result_labels(&labels, &filler.labels);
-                let (column, hits) = self.apply_to_columns(l, &filler, result, true);
-                self.record_matches(&mut matched, &mut matched_by_labels, &column, hits)?;
-                self.push_if_not_empty(column)?;
+                let result = self.joined_series_labels(&labels, &filler.labels);
+                let (column, hits) = self.apply_binary_op_to_series_pair(l, &filler, result, true);
+                self.mark_steps_rejecting_duplicate_matches(
+                    &mut matched,
+                    &mut matched_by_labels,
+                    &column,
+                    hits,
+                )?;
+                self.push_result_series_unless_empty(column)?;
             }
         }
 
         if let Some(fill) = self.fill_many {
             for right in &group.right {
                 let r = &self.one.list[*right];
-                let labels = self.eval.effective_labels(r);
-                let mut filler = Column::without_values(matched_labels(&labels, self.matching), steps);
+                let labels = self.eval.labels_after_name_removal(r);
+                let mut filler = Column::new_empty(vector_matching_labels(&labels, self.matching), steps);
                 (0..steps).filter(|step| !matched[*step]).for_each(|step| filler.floats[step] = fill);
-                let result = self.result_labels(&filler.labels, &labels);
-                let (column, _) = self.apply_to_columns(&filler, r, result, false);
-                self.push_if_not_empty(column)?;
+                let result = self.joined_series_labels(&filler.labels, &labels);
+                let (column, _) = self.apply_binary_op_to_series_pair(&filler, r, result, false);
+                self.push_result_series_unless_empty(column)?;
             }
         }
         Ok(())
     }
 
-    fn push_if_not_empty(&mut self, column: Column) -> Result<(), EvalError> {
+    fn push_result_series_unless_empty(&mut self, column: Column) -> Result<(), EvalError> {
         if !column.is_empty() {
             self.out.push(column)?;
         }
@@ -283,7 +305,7 @@ impl Join<'_, '_> {
 
     /// Fails if two series of a match group on the "one" side of the join both have a value at a
     /// step where the "many" side has any value.
-    fn check_one_side_is_unique(&mut self, right: &[usize]) -> Result<(), EvalError> {
+    fn reject_many_to_many_matching(&mut self, right: &[usize]) -> Result<(), EvalError> {
         let many = self.many;
         let steps = self.eval.num_steps();
         let many_has_value = self.many_has_value.get_or_insert_with(|| {
@@ -297,8 +319,11 @@ impl Join<'_, '_> {
         for step in (0..steps).filter(|step| many_has_value[*step] || check_all_steps) {
             let mut present = right.iter().map(|index| &self.one.list[*index]).filter(|c| c.has_value(step));
             let (Some(first), Some(second)) = (present.next(), present.next()) else { continue };
-            let group = format_labels(&matched_labels(&self.eval.effective_labels(second), self.matching));
-            let mut both = [first, second].map(|c| format_labels(&self.eval.effective_labels(c)));
+            let group = format_labels(&vector_matching_labels(
+                &self.eval.labels_after_name_removal(second),
+                self.matching,
+            ));
+            let mut both = [first, second].map(|c| format_labels(&self.eval.labels_after_name_removal(c)));
             both.sort();
             return Err(EvalError::Execution(format!(
                 "found duplicate series for the match group {group} on the {} hand-side of the operation: [{}, {}]\
@@ -313,7 +338,7 @@ impl Join<'_, '_> {
 
     /// Records the steps at which a pair of series matched. Fails if an earlier pair of the same
     /// match group has a conflicting match at one of these steps.
-    fn record_matches(
+    fn mark_steps_rejecting_duplicate_matches(
         &self,
         matched: &mut [bool],
         matched_by_labels: &mut HashMap<Labels, Vec<bool>>,
@@ -353,9 +378,9 @@ impl Join<'_, '_> {
         Ok(())
     }
 
-    /// Applies the operator to two columns. With `track_hits`, also returns the steps at which both
-    /// sides had a value and the operator was defined.
-    fn apply_to_columns(
+    /// Applies the binary operator to two series at every step. With `track_hits`, also returns the
+    /// steps at which both sides had a value and the operator was defined.
+    fn apply_binary_op_to_series_pair(
         &self,
         many: &Column,
         one: &Column,
@@ -371,7 +396,7 @@ impl Join<'_, '_> {
         if only_floats && (is_arithmetic(op) || is_comparison(op)) {
             let mode = if self.binary.return_bool { ComparisonMode::Bool } else { ComparisonMode::Filter };
             column.floats.clone_from(&l.floats);
-            apply_to_floats(op, &mut column.floats, &r.floats, mode, false);
+            apply_binary_op_to_floats(op, &mut column.floats, &r.floats, mode, false);
             if track_hits {
                 hits = (0..l.floats.len()).map(|step| l.has_value(step) && r.has_value(step)).collect();
             }
@@ -384,7 +409,7 @@ impl Join<'_, '_> {
         }
         for step in 0..l.floats.len() {
             let (Some(a), Some(b)) = (l.value_at(step), r.value_at(step)) else { continue };
-            let Some(outcome) = self.eval.apply_to_cells(op, &a, &b, self.span) else { continue };
+            let Some(outcome) = self.eval.apply_binary_op_to_samples(op, &a, &b, self.span) else { continue };
             if let Some(hit) = hits.get_mut(step) {
                 *hit = true;
             }
@@ -401,13 +426,13 @@ impl Join<'_, '_> {
     }
 
     /// Returns the labels of the series that results from joining two matching series.
-    fn result_labels(&self, many: &Labels, one: &Labels) -> Labels {
+    fn joined_series_labels(&self, many: &Labels, one: &Labels) -> Labels {
         let matching = self.matching;
-        let drop_name =
-            is_arithmetic(self.binary.op) || (self.binary.return_bool && !self.eval.delays_name_removal());
+        let drop_name = is_arithmetic(self.binary.op)
+            || (self.binary.return_bool && !self.eval.is_metric_name_removal_delayed());
         let labels = if drop_name { without_metadata_labels(many) } else { many.clone() };
         let base = if matching.cardinality == Cardinality::OneToOne {
-            labels.filter_by_name(|name| matching.labels.iter().any(|l| l == name) == matching.on)
+            labels.filter_labels_by_name(|name| matching.labels.iter().any(|l| l == name) == matching.on)
         } else {
             labels
         };

@@ -14,7 +14,7 @@ use crate::window::interpolate;
 
 impl Evaluator<'_> {
     pub(super) fn evaluate_range_selector(&self, select: &Select, range: i64) -> Result<Value, EvalError> {
-        let end = select.time.apply(self.grid.start);
+        let end = select.time.evaluation_time_for_step(self.grid.start);
         let start = end.saturating_sub(range);
         let lookback = self.ctx.lookback_ms;
         let extended = select.extended != Extended::None;
@@ -42,11 +42,15 @@ impl Evaluator<'_> {
                     let text = format!("{mode} modifier is not supported with histograms");
                     return Err(EvalError::Execution(text));
                 }
-                series.floats =
-                    add_boundary_samples(&series.floats, start, end, select.extended == Extended::Smoothed);
+                series.floats = add_range_boundary_samples(
+                    &series.floats,
+                    start,
+                    end,
+                    select.extended == Extended::Smoothed,
+                );
             }
 
-            if let Some(counts) = self.step_counts() {
+            if let Some(counts) = self.per_step_sample_counts() {
                 let histograms: u64 =
                     series.histograms.iter().map(|p| histogram_sample_weight(&p.histogram)).sum();
                 let total = series.floats.len() as u64 + histograms;
@@ -74,7 +78,7 @@ fn series_memory_bytes(series: &Series) -> u64 {
 
 /// Returns the samples inside an `anchored` or `smoothed` range, plus one sample at each boundary,
 /// which is copied from the nearest sample or interpolated.
-fn add_boundary_samples(floats: &[Point], start: i64, end: i64, smoothed: bool) -> Vec<Point> {
+fn add_range_boundary_samples(floats: &[Point], start: i64, end: i64, smoothed: bool) -> Vec<Point> {
     let Some(mut last) = floats.len().checked_sub(1) else { return Vec::new() };
     let first = floats[..last].partition_point(|p| p.timestamp <= start).saturating_sub(1);
     if smoothed {

@@ -23,12 +23,13 @@ impl<'b> Meter<'b> {
     /// Records that `samples` samples are about to be processed. Fails if the query budget stops
     /// the query.
     #[inline(always)]
-    pub(super) fn record_work(&mut self, samples: usize) -> Result<(), Failure> {
+    pub(super) fn count_samples_and_check_budget(&mut self, samples: usize) -> Result<(), Failure> {
         self.samples_since_check += samples;
         if self.samples_since_check < Self::SAMPLES_PER_CHECK {
             return Ok(());
         }
-        self.budget
-            .check_after_series(std::mem::take(&mut self.samples_since_check) / Self::SAMPLES_PER_SERIES)
+        self.budget.check_cancellation_and_limits_after_series(
+            std::mem::take(&mut self.samples_since_check) / Self::SAMPLES_PER_SERIES,
+        )
     }
 }

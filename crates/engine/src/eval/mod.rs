@@ -26,8 +26,8 @@ mod split;
 mod topk;
 
 pub use info::info_name_matchers;
-pub(crate) use info::{info_matchers, info_time_shift};
-pub(crate) use ranges::subquery_grid;
+pub(crate) use info::{info_call_time_shift, info_matchers};
+pub(crate) use ranges::subquery_evaluation_steps;
 pub(crate) use remote_results::{RemoteResult, RemoteResults};
 pub(crate) use select::SelectOptions;
 
@@ -70,7 +70,7 @@ pub(crate) enum TypeLabels {
 
 /// Runs `evaluate`. If it aborts at a series with a `__type__` or `__unit__` label, clears
 /// `annotations` and runs it again with such labels allowed.
-pub(crate) fn retry_on_type_labels<T>(
+pub(crate) fn evaluate_with_retry_on_type_or_unit_labels<T>(
     annotations: &RefCell<Annotations>,
     evaluate: impl Fn(&Cell<TypeLabels>) -> Result<T, EvalError>,
 ) -> Result<T, EvalError> {
@@ -92,7 +92,7 @@ pub(crate) struct Evaluator<'a> {
     pub(crate) ctx: &'a EvalContext,
     pub(crate) annotations: &'a RefCell<Annotations>,
     pub(crate) grid: StepGrid,
-    /// The results of the parts that were evaluated on other nodes.
+    /// The results of the subexpressions that were evaluated on other nodes.
     pub(crate) remote_results: &'a RemoteResults,
     /// Whether the evaluator sees only a subset of the series, as on one node or shard. It then
     /// reports an error wherever the unseen series could cause one.
@@ -105,7 +105,7 @@ pub(crate) struct Evaluator<'a> {
 
 /// Iterates over the timestamps of `grid` in ascending order.
 fn step_times(grid: StepGrid) -> impl Iterator<Item = i64> {
-    (0..grid.count).map(move |step| grid.time_at(step))
+    (0..grid.count).map(move |step| grid.time_at_step(step))
 }
 
 impl<'a> Evaluator<'a> {
@@ -117,15 +117,16 @@ impl<'a> Evaluator<'a> {
         self.grid.count
     }
 
-    /// Fails if the query is cancelled or timed out, or if a column of this grid does not fit into
-    /// the budget.
-    pub(crate) fn check_budget(&self) -> Result<(), EvalError> {
-        self.ctx.budget.check_may_continue()?;
-        self.check_column_fits()
+    /// Fails if the query is cancelled or timed out, or if one series with a value at every step
+    /// does not fit into the query's memory budget.
+    pub(crate) fn check_query_time_and_memory_limits(&self) -> Result<(), EvalError> {
+        self.ctx.budget.check_cancellation_and_limits()?;
+        self.check_step_count_and_memory_limits()
     }
 
-    /// Fails if a column of this grid does not fit into the remaining memory budget.
-    fn check_column_fits(&self) -> Result<(), EvalError> {
+    /// Fails if the query has too many steps, or if one series with a value at every step does not
+    /// fit into the remaining memory budget.
+    fn check_step_count_and_memory_limits(&self) -> Result<(), EvalError> {
         if self.grid.count > MAX_STEPS {
             let count = self.grid.count;
             return Err(EvalError::Execution(format!(
@@ -133,11 +134,11 @@ impl<'a> Evaluator<'a> {
             )));
         }
         let bytes = (2 * size_of::<f64>() * self.grid.count) as u64;
-        Ok(crate::column::Charge::new(&self.ctx.budget).reserve(bytes)?)
+        Ok(crate::column::Charge::new(&self.ctx.budget).reserve_memory(bytes)?)
     }
 
     /// Whether metric names are dropped only at the end of the evaluation.
-    fn delays_name_removal(&self) -> bool {
+    fn is_metric_name_removal_delayed(&self) -> bool {
         self.ctx.features.delayed_name_removal
     }
 
@@ -153,7 +154,7 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Evaluates the top-level expression of the query.
-    pub(crate) fn evaluate_root(&self, node: &Node) -> Result<Value, EvalError> {
+    pub(crate) fn evaluate_root_expression(&self, node: &Node) -> Result<Value, EvalError> {
         let kind = node.value_type();
         if !self.ctx.is_instant {
             return match kind {
@@ -178,7 +179,9 @@ impl<'a> Evaluator<'a> {
             (ValueType::Vector, _) => self.evaluate_to_instant_vector(node),
             (ValueType::Matrix, Kind::Matrix(select, range)) => self.evaluate_range_selector(select, *range),
             (ValueType::Matrix, Kind::Subquery(sub)) => {
-                let Some(grid) = self.subquery_grid(sub) else { return Ok(Value::Matrix(Vec::new())) };
+                let Some(grid) = self.subquery_evaluation_steps(sub) else {
+                    return Ok(Value::Matrix(Vec::new()));
+                };
                 self.with_grid(grid).evaluate_to_matrix(&sub.inner)
             }
             _ => Err(EvalError::Invalid("the expression has no value".into())),
@@ -196,9 +199,9 @@ impl<'a> Evaluator<'a> {
             return Ok(self.scalar_to_matrix(&self.evaluate_scalar(node)?));
         }
 
-        // The result series takes twice the memory of its column, but each column is freed as soon
-        // as it is converted.
-        let columns = self.collect_final_columns(node)?.into_result();
+        // A result series takes twice the memory of the column (one value per step) that it is
+        // built from, but each column is freed as soon as it is converted.
+        let columns = self.collect_result_series(node)?.into_charged_columns();
         let mut matrix = Vec::with_capacity(columns.len());
         for column in columns {
             let mut series = Series { labels: column.labels.clone(), ..Series::default() };
@@ -225,7 +228,7 @@ impl<'a> Evaluator<'a> {
     }
 
     fn evaluate_to_instant_vector(&self, node: &Node) -> Result<Value, EvalError> {
-        let columns = self.collect_final_columns(node)?;
+        let columns = self.collect_result_series(node)?;
         let timestamp = self.grid.start;
         let mut samples = Vec::with_capacity(columns.list.len());
         for column in &columns.list {
@@ -242,8 +245,8 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates a vector and drops the metric names that are marked for removal. The columns are
     /// sorted by labels, unless their order is significant.
-    fn collect_final_columns(&self, node: &Node) -> Result<Columns, EvalError> {
-        let mut columns = self.collect_vector(node)?;
+    fn collect_result_series(&self, node: &Node) -> Result<Columns, EvalError> {
+        let mut columns = self.evaluate_and_collect_vector(node)?;
         let mut any_name_dropped = false;
         for column in columns.list.iter_mut().filter(|c| c.drop_name) {
             column.labels = name_removal::without_metadata_labels(&column.labels);
@@ -261,11 +264,13 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Evaluates a vector and collects all its columns.
-    pub(crate) fn collect_vector(&self, node: &Node) -> Result<Columns, EvalError> {
+    pub(crate) fn evaluate_and_collect_vector(&self, node: &Node) -> Result<Columns, EvalError> {
         self.evaluate_by_shard(
             || is_shardable(node),
             |ctx| Columns::new(&ctx.budget),
-            |eval, columns| eval.stream_vector(node, &mut |column| Ok(columns.push(std::mem::take(column))?)),
+            |eval, columns| {
+                eval.evaluate_vector_to_sink(node, &mut |column| Ok(columns.push(std::mem::take(column))?))
+            },
             |columns, more| {
                 columns.append(more);
                 Ok(())
@@ -274,11 +279,11 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Evaluates a vector and passes its columns to `sink` one at a time.
-    pub(crate) fn stream_vector(&self, node: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        self.check_budget()?;
+    pub(crate) fn evaluate_vector_to_sink(&self, node: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+        self.check_query_time_and_memory_limits()?;
         if let Some(first) = self.first_step_evaluator(node) {
             let steps = self.num_steps();
-            return first.stream_vector_by_kind(node, &mut |column| {
+            return first.dispatch_vector_expression(node, &mut |column| {
                 let value = column.floats[0];
                 column.floats.clear();
                 column.floats.resize(steps, value);
@@ -288,22 +293,22 @@ impl<'a> Evaluator<'a> {
                 sink(column)
             });
         }
-        self.stream_vector_by_kind(node, sink)
+        self.dispatch_vector_expression(node, sink)
     }
 
-    fn stream_vector_by_kind(&self, node: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    fn dispatch_vector_expression(&self, node: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         if let Some(part_index) = node.remote_part {
-            return self.stream_remote_result(node, part_index, sink);
+            return self.emit_remote_subexpression_result(node, part_index, sink);
         }
 
         match &node.kind {
-            Kind::Select(select) => self.stream_selector(select, node.span, sink),
-            Kind::Call(call) => self.stream_call(call, node.span, sink),
-            Kind::Aggregate(aggregation) => self.stream_aggregation(aggregation, node.span, sink),
-            Kind::Binary(binary) => self.stream_binary_operation(binary, node.span, sink),
-            Kind::Plus(inner) => self.stream_vector(inner, sink),
-            Kind::Negate(inner) => self.with_collisions_merged(inner, sink, |sink| {
-                self.stream_vector(inner, &mut |column| {
+            Kind::Select(select) => self.evaluate_instant_selector(select, node.span, sink),
+            Kind::Call(call) => self.evaluate_vector_function_call(call, node.span, sink),
+            Kind::Aggregate(aggregation) => self.evaluate_aggregation_to_sink(aggregation, node.span, sink),
+            Kind::Binary(binary) => self.evaluate_binary_operation(binary, node.span, sink),
+            Kind::Plus(inner) => self.evaluate_vector_to_sink(inner, sink),
+            Kind::Negate(inner) => self.evaluate_merging_duplicate_label_sets(inner, sink, |sink| {
+                self.evaluate_vector_to_sink(inner, &mut |column| {
                     column.drop_name = true;
                     operators::negate_column(column);
                     sink(column)
@@ -317,14 +322,14 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates a scalar to one value per step.
     pub(crate) fn evaluate_scalar(&self, node: &Node) -> Result<Vec<f64>, EvalError> {
-        self.check_column_fits()?;
+        self.check_step_count_and_memory_limits()?;
         if let Some(first) = self.first_step_evaluator(node) {
-            return Ok(vec![first.evaluate_scalar_by_kind(node)?[0]; self.num_steps()]);
+            return Ok(vec![first.dispatch_scalar_expression(node)?[0]; self.num_steps()]);
         }
-        self.evaluate_scalar_by_kind(node)
+        self.dispatch_scalar_expression(node)
     }
 
-    fn evaluate_scalar_by_kind(&self, node: &Node) -> Result<Vec<f64>, EvalError> {
+    fn dispatch_scalar_expression(&self, node: &Node) -> Result<Vec<f64>, EvalError> {
         Ok(match &node.kind {
             Kind::Number(value) => vec![*value; self.num_steps()],
             Kind::Plus(inner) => self.evaluate_scalar(inner)?,
@@ -336,7 +341,7 @@ impl<'a> Evaluator<'a> {
             Kind::Binary(binary) => {
                 let mut lhs = self.evaluate_scalar(&binary.lhs)?;
                 let rhs = self.evaluate_scalar(&binary.rhs)?;
-                operators::apply_to_scalars(binary.op, &mut lhs, &rhs)?;
+                operators::apply_binary_op_to_scalars(binary.op, &mut lhs, &rhs)?;
                 lhs
             }
             Kind::Call(call) => self.evaluate_scalar_call(call)?,

@@ -1,4 +1,5 @@
-//! Removal of metric names, and merging of columns that differed only in their names.
+//! Removal of metric names, and merging of result series (columns) that differed only in their
+//! names.
 
 use std::borrow::Cow;
 
@@ -19,7 +20,7 @@ pub(super) fn is_metadata_label(label: impl AsRef<[u8]>) -> bool {
 
 /// Returns `labels` without `__name__`, `__type__` and `__unit__`.
 pub(super) fn without_metadata_labels(labels: &Labels) -> Labels {
-    labels.filter_by_name(|name| !is_metadata_label(name))
+    labels.filter_labels_by_name(|name| !is_metadata_label(name))
 }
 
 /// Whether `labels` has `__type__` or `__unit__`.
@@ -37,8 +38,8 @@ pub(super) fn same_labelset_error() -> EvalError {
 impl Evaluator<'_> {
     /// Returns the labels of `column` as PromQL functions see them: without the metric name if the
     /// name is marked as dropped and name removal is not delayed.
-    pub(super) fn effective_labels<'c>(&self, column: &'c Column) -> Cow<'c, Labels> {
-        if column.drop_name && !self.delays_name_removal() {
+    pub(super) fn labels_after_name_removal<'c>(&self, column: &'c Column) -> Cow<'c, Labels> {
+        if column.drop_name && !self.is_metric_name_removal_delayed() {
             Cow::Owned(without_metadata_labels(&column.labels))
         } else {
             Cow::Borrowed(&column.labels)
@@ -47,13 +48,13 @@ impl Evaluator<'_> {
 
     /// Runs `produce`, which drops the metric names of the columns of `input`. Unless name removal
     /// is delayed, columns that end up with the same labels are merged before they reach `sink`.
-    pub(super) fn with_collisions_merged(
+    pub(super) fn evaluate_merging_duplicate_label_sets(
         &self,
         input: &Node,
         sink: &mut Sink<'_>,
         produce: impl FnOnce(&mut Sink<'_>) -> Result<(), EvalError>,
     ) -> Result<(), EvalError> {
-        if self.delays_name_removal() {
+        if self.is_metric_name_removal_delayed() {
             return produce(sink);
         }
 
@@ -69,7 +70,7 @@ impl Evaluator<'_> {
 
         let mut collected = Columns::new(&self.ctx.budget);
         produce(&mut |column| {
-            column.labels = self.effective_labels(column).into_owned();
+            column.labels = self.labels_after_name_removal(column).into_owned();
             Ok(collected.push(std::mem::take(column))?)
         })?;
         for column in &mut self.merge_equal_label_sets(collected)?.list {
@@ -78,20 +79,20 @@ impl Evaluator<'_> {
         Ok(())
     }
 
-    /// Whether columns of `node` may have the same labels once their metric names are dropped.
+    /// Whether result series of `node` may have the same labels once their metric names are
+    /// dropped.
     pub(super) fn may_collide_after_name_removal(&self, node: &Node) -> bool {
         let may_have_type_labels =
             self.ctx.features.type_and_unit_labels || self.type_labels.get() == TypeLabels::Allowed;
         match &node.kind {
             Kind::Select(select) | Kind::Matrix(select, _) => {
                 let is_exact_name =
-                    |m: &model::Matcher| m.name() == METRIC_NAME && m.op() == model::MatchOp::Equal;
+                    |m: &model::Matcher| m.name() == METRIC_NAME && m.match_op() == model::MatchOp::Equal;
                 may_have_type_labels || !select.matchers.iter().any(is_exact_name)
             }
             Kind::Subquery(sub) => self.may_collide_after_name_removal(&sub.inner),
             Kind::Plus(inner) => self.may_collide_after_name_removal(inner),
-            // Unary minus has already dropped the metric names and merged columns with equal
-            // labels.
+            // Unary minus has already dropped the metric names and merged series with equal labels.
             Kind::Negate(_) => false,
             Kind::Call(call) => !matches!(
                 call.function.action,
@@ -113,7 +114,8 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Merges columns with the same labels. Fails if two of them have a value at the same step.
+    /// Merges result series with the same labels. Fails if two of them have a value at the same
+    /// step.
     pub(super) fn merge_equal_label_sets(&self, columns: Columns) -> Result<Columns, EvalError> {
         let mut seen: HashMap<Labels, usize> = HashMap::with_capacity(columns.list.len());
         if columns.list.iter().enumerate().all(|(index, c)| seen.insert(c.labels.clone(), index).is_none()) {
@@ -129,7 +131,7 @@ impl Evaluator<'_> {
                     seen.insert(column.labels.clone(), merged.list.len());
                     merged.push(column)?;
                 }
-                Some(index) => merge_column_into(&mut merged.list[*index], &column)?,
+                Some(index) => merge_step_values_into(&mut merged.list[*index], &column)?,
             }
         }
         Ok(merged)
@@ -137,7 +139,7 @@ impl Evaluator<'_> {
 }
 
 /// Copies the values of `from` into `into`. Fails if both have a value at the same step.
-fn merge_column_into(into: &mut Column, from: &Column) -> Result<(), EvalError> {
+fn merge_step_values_into(into: &mut Column, from: &Column) -> Result<(), EvalError> {
     if from
         .first_step_with_value()
         .is_some_and(|first| into.first_step_with_value().is_none_or(|f| first < f))

@@ -81,7 +81,11 @@ macro_rules! arithmetic {
 }
 
 /// Computes `lhs op rhs` for scalars at each step, into `lhs`. Comparisons yield 1 or 0.
-pub(super) fn apply_to_scalars(op: BinaryOp, lhs: &mut [f64], rhs: &[f64]) -> Result<(), EvalError> {
+pub(super) fn apply_binary_op_to_scalars(
+    op: BinaryOp,
+    lhs: &mut [f64],
+    rhs: &[f64],
+) -> Result<(), EvalError> {
     macro_rules! run {
         ($f:expr) => {{
             let f = $f;
@@ -110,7 +114,7 @@ pub(super) enum ComparisonMode {
 /// Computes `lhs op rhs` for float columns and stores the result in `lhs`. The result is absent at
 /// steps where either operand is absent. With `keep_right_value`, a comparison keeps the right
 /// value instead of the left.
-pub(super) fn apply_to_floats(
+pub(super) fn apply_binary_op_to_floats(
     op: BinaryOp,
     lhs: &mut [f64],
     rhs: &[f64],
@@ -167,7 +171,7 @@ pub(super) struct CellOutcome {
 impl Evaluator<'_> {
     /// Computes `lhs op rhs` for floats and histograms. Returns `None` and adds an annotation if
     /// the operator is not defined for the operand types.
-    pub(super) fn apply_to_cells(
+    pub(super) fn apply_binary_op_to_samples(
         &self,
         op: BinaryOp,
         lhs: &Cell,
@@ -188,7 +192,7 @@ impl Evaluator<'_> {
                 }
                 let mut value = [*l];
                 if is_arithmetic(op) {
-                    apply_to_floats(op, &mut value, &[*r], ComparisonMode::Filter, false);
+                    apply_binary_op_to_floats(op, &mut value, &[*r], ComparisonMode::Filter, false);
                     return kept(Cell::Float(value[0]));
                 }
                 ("float", "float")

@@ -41,7 +41,7 @@ struct RangeCallState<'r> {
 
 impl Evaluator<'_> {
     /// Evaluates a call of a range function.
-    pub(super) fn stream_range_call(
+    pub(super) fn evaluate_range_function_call(
         &self,
         call: &Call,
         func: RangeFn,
@@ -55,12 +55,12 @@ impl Evaluator<'_> {
                 call.function.name
             )));
         };
-        self.with_collisions_merged(&call.args[range_arg], sink, |sink| {
-            self.apply_range_function(call, range_arg, func, sink)
+        self.evaluate_merging_duplicate_label_sets(&call.args[range_arg], sink, |sink| {
+            self.evaluate_range_function_per_series(call, range_arg, func, sink)
         })
     }
 
-    fn apply_range_function(
+    fn evaluate_range_function_per_series(
         &self,
         call: &Call,
         range_arg: usize,
@@ -78,12 +78,12 @@ impl Evaluator<'_> {
         };
 
         let mut charge = Charge::new(&self.ctx.budget);
-        charge.reserve(FloatWindows::memory_bytes(self.num_steps()))?;
+        charge.reserve_memory(FloatWindows::memory_bytes(self.num_steps()))?;
         let mut forward = |column: &mut Column| sink(column);
         let mut state = RangeCallState {
             func,
             params,
-            slide: self.window_slide_for(&call.args[range_arg], call.function.name, func)?,
+            slide: self.build_sliding_range_window(&call.args[range_arg], call.function.name, func)?,
             span: call.args[0].span,
             all_args,
             samples: SplitSamples::default(),
@@ -100,31 +100,40 @@ impl Evaluator<'_> {
                 let with_starts = self.ctx.features.use_start_timestamps && func.uses_start_timestamps();
                 let is_increase = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Delta)
                     && !with_starts
-                    && self.step_counts().is_none();
-                let windows = self.source_window_hint(state.slide, is_increase);
+                    && self.per_step_sample_counts().is_none();
+                let windows = self.range_windows_read_hint(state.slide, is_increase);
                 self.read_selector_series(
                     select,
-                    self.range_covering_windows(state.slide),
+                    self.time_range_of_all_steps(state.slide),
                     (false, windows),
                     &mut |data| {
-                        state.samples.load_series(data, with_starts);
-                        self.evaluate_windows(&mut state, &data.labels, false)
+                        state.samples.take_samples_from_series(data, with_starts);
+                        self.evaluate_range_function_at_all_steps(&mut state, &data.labels, false)
                     },
                 )
             }
             Kind::Subquery(sub) => {
-                let Some(grid) = self.subquery_grid(sub) else { return Ok(()) };
-                self.with_grid(grid).stream_vector(&sub.inner, &mut |column| {
-                    state.samples.load_column(column, grid);
+                let Some(grid) = self.subquery_evaluation_steps(sub) else { return Ok(()) };
+                self.with_grid(grid).evaluate_vector_to_sink(&sub.inner, &mut |column| {
+                    state.samples.load_samples_from_subquery_result(column, grid);
                     // Annotations must not mention a metric name that was dropped.
-                    self.evaluate_windows(&mut state, &self.effective_labels(column), column.drop_name)
+                    self.evaluate_range_function_at_all_steps(
+                        &mut state,
+                        &self.labels_after_name_removal(column),
+                        column.drop_name,
+                    )
                 })
             }
             _ => Ok(()),
         }
     }
 
-    fn window_slide_for(&self, arg: &Node, name: &str, func: RangeFn) -> Result<WindowSlide, EvalError> {
+    fn build_sliding_range_window(
+        &self,
+        arg: &Node,
+        name: &str,
+        func: RangeFn,
+    ) -> Result<WindowSlide, EvalError> {
         let lookback = self.ctx.lookback_ms;
         let (time, range, extended) = match &arg.kind {
             Kind::Matrix(select, range) => (select.time, *range, select.extended),
@@ -148,9 +157,9 @@ impl Evaluator<'_> {
     }
 
     /// Returns the time range that covers the windows of a range function at all steps.
-    fn range_covering_windows(&self, slide: WindowSlide) -> TimeRange {
-        let first = slide.time.apply(self.grid.start);
-        let last = slide.time.apply(self.grid.end());
+    fn time_range_of_all_steps(&self, slide: WindowSlide) -> TimeRange {
+        let first = slide.time.evaluation_time_for_step(self.grid.start);
+        let last = slide.time.evaluation_time_for_step(self.grid.last_step_time());
         TimeRange {
             after: first.saturating_sub(slide.range).saturating_sub(slide.before),
             until: last.saturating_add(slide.after),
@@ -159,8 +168,11 @@ impl Evaluator<'_> {
 
     /// Returns the windows of a range function as a read hint for the storage, or `None` if samples
     /// outside the windows are needed too.
-    fn source_window_hint(&self, slide: WindowSlide, is_increase: bool) -> Option<Windows> {
-        let ends = (slide.time.apply(self.grid.start), slide.time.apply(self.grid.end()));
+    fn range_windows_read_hint(&self, slide: WindowSlide, is_increase: bool) -> Option<Windows> {
+        let ends = (
+            slide.time.evaluation_time_for_step(self.grid.start),
+            slide.time.evaluation_time_for_step(self.grid.last_step_time()),
+        );
         let mut windows = Windows::new(ends, self.grid.step, slide.range)?;
         windows.is_increase = is_increase;
         (slide.extended == Extended::None).then_some(windows)
@@ -183,7 +195,7 @@ impl Evaluator<'_> {
 
             let mut previous_to = 0;
             for step in 0..self.num_steps() {
-                let end = slide.time.apply(self.grid.time_at(step));
+                let end = slide.time.evaluation_time_for_step(self.grid.time_at_step(step));
                 let from = samples.partition_point(|(time, _)| *time <= end.saturating_sub(slide.range));
                 let to = samples.partition_point(|(time, _)| *time <= end).max(from);
                 if to > from {
@@ -199,7 +211,7 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates the range function at all steps over the series in `state.samples`.
-    fn evaluate_windows(
+    fn evaluate_range_function_at_all_steps(
         &self,
         state: &mut RangeCallState<'_>,
         labels: &Labels,
@@ -221,7 +233,7 @@ impl Evaluator<'_> {
         } = state;
 
         let steps = self.num_steps();
-        if let Some(counts) = self.step_counts() {
+        if let Some(counts) = self.per_step_sample_counts() {
             self.count_window_samples(counts, *slide, samples);
         }
         column.reset(labels.clone(), steps);
@@ -236,7 +248,7 @@ impl Evaluator<'_> {
             && slide.extended == Extended::None;
         if only_plain_floats
             && params.is_empty()
-            && float_windows.evaluate_fast_path(
+            && float_windows.evaluate_range_function_fast_path(
                 *func,
                 (self.grid, *slide),
                 samples,
@@ -278,7 +290,7 @@ impl Evaluator<'_> {
         let mut meter = Meter::new(&self.ctx.budget);
 
         for step in 0..steps {
-            let end = slide.time.apply(self.grid.time_at(step));
+            let end = slide.time.evaluation_time_for_step(self.grid.time_at_step(step));
             let start = end.saturating_sub(slide.range);
             let after = start.saturating_sub(slide.before);
             let until = end.saturating_add(slide.after);
@@ -300,9 +312,11 @@ impl Evaluator<'_> {
                 continue;
             }
 
-            meter.record_work(to - from + HISTOGRAM_WORK * (histograms_to - histograms_from))?;
+            meter.count_samples_and_check_budget(
+                to - from + HISTOGRAM_WORK * (histograms_to - histograms_from),
+            )?;
             let window = Window {
-                step: self.grid.time_at(step),
+                step: self.grid.time_at_step(step),
                 start,
                 end,
                 timestamps: &timestamps[from..to],
@@ -368,17 +382,21 @@ impl Evaluator<'_> {
 
     /// Returns the steps at which a subquery's expression is evaluated, or `None` if its range
     /// contains no multiple of its step.
-    pub(super) fn subquery_grid(&self, sub: &SubqueryNode) -> Option<StepGrid> {
-        subquery_grid(sub, self.grid)
+    pub(super) fn subquery_evaluation_steps(&self, sub: &SubqueryNode) -> Option<StepGrid> {
+        subquery_evaluation_steps(sub, self.grid)
     }
 
-    pub(super) fn stream_absent_over_time(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn evaluate_absent_over_time(
+        &self,
+        call: &Call,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         let arg = &call.args[0];
         let mut missing = vec![1.0; self.num_steps()];
-        let slide = self.window_slide_for(arg, call.function.name, RangeFn::PresentOverTime)?;
+        let slide = self.build_sliding_range_window(arg, call.function.name, RangeFn::PresentOverTime)?;
 
         let mut mark_present = |samples: &SplitSamples| {
-            if let Some(counts) = self.step_counts() {
+            if let Some(counts) = self.per_step_sample_counts() {
                 self.count_window_samples(counts, slide, samples);
             }
 
@@ -388,7 +406,7 @@ impl Evaluator<'_> {
             timestamps.extend(samples.histograms.iter().map(|h| h.time));
             timestamps.sort_unstable();
             for (step, missing) in missing.iter_mut().enumerate() {
-                let end = slide.time.apply(self.grid.time_at(step));
+                let end = slide.time.evaluation_time_for_step(self.grid.time_at_step(step));
                 while to < timestamps.len() && timestamps[to] <= end {
                     to += 1;
                 }
@@ -404,17 +422,17 @@ impl Evaluator<'_> {
         let mut samples = SplitSamples::default();
         let labels = match &arg.kind {
             Kind::Matrix(select, _) => {
-                self.read_series(&select.matchers, self.range_covering_windows(slide), &mut |data| {
-                    samples.load_series(data, false);
+                self.read_series(&select.matchers, self.time_range_of_all_steps(slide), &mut |data| {
+                    samples.take_samples_from_series(data, false);
                     mark_present(&samples);
                     Ok(())
                 })?;
                 super::labels::labels_for_absent(&select.matchers)?
             }
             Kind::Subquery(sub) => {
-                if let Some(grid) = self.subquery_grid(sub) {
-                    self.with_grid(grid).stream_vector(&sub.inner, &mut |column| {
-                        samples.load_column(column, grid);
+                if let Some(grid) = self.subquery_evaluation_steps(sub) {
+                    self.with_grid(grid).evaluate_vector_to_sink(&sub.inner, &mut |column| {
+                        samples.load_samples_from_subquery_result(column, grid);
                         mark_present(&samples);
                         Ok(())
                     })?;
@@ -431,15 +449,15 @@ impl Evaluator<'_> {
 
 /// Returns the steps at which the expression of a subquery over `grid` is evaluated, or `None` if
 /// its range contains no multiple of its step.
-pub(crate) fn subquery_grid(sub: &SubqueryNode, grid: StepGrid) -> Option<StepGrid> {
-    let first = sub.time.apply(grid.start);
-    let end = sub.time.apply(grid.end());
+pub(crate) fn subquery_evaluation_steps(sub: &SubqueryNode, grid: StepGrid) -> Option<StepGrid> {
+    let first = sub.time.evaluation_time_for_step(grid.start);
+    let end = sub.time.evaluation_time_for_step(grid.last_step_time());
     let after = first.saturating_sub(sub.range);
     let mut start = sub.step * (after / sub.step);
     if start <= after {
         start = start.saturating_add(sub.step);
     }
-    (start <= end).then(|| StepGrid::range(start, end, sub.step))
+    (start <= end).then(|| StepGrid::for_range_query(start, end, sub.step))
 }
 
 /// Fails if a scalar argument is outside the function's valid range.

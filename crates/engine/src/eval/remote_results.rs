@@ -15,10 +15,10 @@ use crate::plan::{Kind, Node};
 /// The result of a query part that was evaluated on other nodes.
 #[derive(Debug)]
 pub(crate) enum RemoteResult {
-    /// The columns of an expression. For an aggregation that selects series, such as `topk`, these
-    /// are the candidates.
+    /// The series of an expression, each as a column of values by step. For an aggregation that
+    /// selects series, such as `topk`, these are the candidates for the selection.
     Columns(Columns),
-    /// The accumulators of an aggregation.
+    /// The accumulated state of each group of an aggregation.
     Groups(Groups),
 }
 
@@ -28,7 +28,7 @@ pub(crate) type RemoteResults = RefCell<Vec<Option<(RemoteResult, Annotations)>>
 impl Evaluator<'_> {
     /// Passes the result that other nodes computed for `node`, the query part with index
     /// `part_index`, to `sink`.
-    pub(super) fn stream_remote_result(
+    pub(super) fn emit_remote_subexpression_result(
         &self,
         node: &Node,
         part_index: usize,
@@ -48,7 +48,7 @@ impl Evaluator<'_> {
             (RemoteResult::Columns(columns), Kind::Aggregate(aggregation))
                 if aggregation.op != AggregateOp::LimitRatio =>
             {
-                self.select_among_candidates(aggregation, node.span, sink, move || Ok(columns))
+                self.evaluate_topk_like_over_candidates(aggregation, node.span, sink, move || Ok(columns))
             }
             (RemoteResult::Columns(mut columns), _) => columns.list.iter_mut().try_for_each(sink),
             (RemoteResult::Groups(_), _) => {

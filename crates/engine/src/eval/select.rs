@@ -15,14 +15,14 @@ use crate::plan::Select;
 use crate::steps::StepCounts;
 use crate::window::{TimedHistogram, interpolate, interpolate_histograms};
 
-/// The property of a sample that becomes the selector's value.
+/// Which property of a sample (value, timestamp or start timestamp) an instant selector yields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SampleProperty {
     /// The selector yields the sample's value.
     Value,
-    /// The sample's timestamp in seconds.
+    /// The selector yields the sample's timestamp in seconds.
     Time,
-    /// The sample's start timestamp in seconds; 0 if it is unknown.
+    /// The selector yields the sample's start timestamp in seconds, or 0 if it is unknown.
     Start,
 }
 
@@ -70,14 +70,14 @@ impl Evaluator<'_> {
         };
         let projection =
             Projection { labels: self.select_options.labels.cloned(), newest: newest_only, windows };
-        let mut series = self.source.select_projected(&request, &projection)?;
+        let mut series = self.source.select_with_projection(&request, &projection)?;
 
         let mut data = SeriesData::default();
         let mut uncounted = 0;
         while series.next_series(&mut data)? {
-            self.ctx.budget.check_may_continue()?;
+            self.ctx.budget.check_cancellation_and_limits()?;
             let samples = data.timestamps.len() as u64;
-            self.ctx.budget.charge_inline_work(self.num_steps() as u64)?;
+            self.ctx.budget.charge_shared_thread_work(self.num_steps() as u64)?;
             if let Some(progress) = self.select_options.progress {
                 progress(SERIES_WORK + samples);
             }
@@ -118,17 +118,17 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates an instant selector.
-    pub(super) fn stream_selector(
+    pub(super) fn evaluate_instant_selector(
         &self,
         select: &Select,
         span: Span,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        self.stream_selector_property(select, SampleProperty::Value, span, sink)
+        self.evaluate_instant_selector_property(select, SampleProperty::Value, span, sink)
     }
 
     /// Evaluates an instant selector, with `property` of each sample as the value.
-    pub(super) fn stream_selector_property(
+    pub(super) fn evaluate_instant_selector_property(
         &self,
         select: &Select,
         property: SampleProperty,
@@ -137,8 +137,8 @@ impl Evaluator<'_> {
     ) -> Result<(), EvalError> {
         let lookback = self.ctx.lookback_ms;
         let smoothed = select.extended == Extended::Smoothed && property == SampleProperty::Value;
-        let first = select.time.apply(self.grid.start);
-        let last = select.time.apply(self.grid.end());
+        let first = select.time.evaluation_time_for_step(self.grid.start);
+        let last = select.time.evaluation_time_for_step(self.grid.last_step_time());
         let until = if smoothed { last.saturating_add(lookback) } else { last };
         let range = TimeRange { after: first.saturating_sub(lookback), until };
 
@@ -154,7 +154,7 @@ impl Evaluator<'_> {
                 self.fill_column_with_latest_samples(select, data, property, &mut column);
             }
 
-            if let Some(counts) = self.step_counts() {
+            if let Some(counts) = self.per_step_sample_counts() {
                 for step in (0..self.num_steps()).filter(|step| column.has_value(*step)) {
                     let weight = column.histogram_at(step).map_or(1, |h| histogram_sample_weight(h));
                     counts.add_samples(step, weight, weight);
@@ -166,8 +166,8 @@ impl Evaluator<'_> {
 
     /// Returns the per-step sample counts, if they were requested and this evaluator uses the
     /// query's top-level grid.
-    pub(super) fn step_counts(&self) -> Option<&StepCounts> {
-        self.ctx.step_counts.as_deref().filter(|counts| counts.grid() == self.grid)
+    pub(super) fn per_step_sample_counts(&self) -> Option<&StepCounts> {
+        self.ctx.step_counts.as_deref().filter(|counts| counts.step_grid() == self.grid)
     }
 
     fn fill_column_with_latest_samples(
@@ -183,7 +183,7 @@ impl Evaluator<'_> {
             // `ABSENT` is the staleness marker, so stale samples can be copied like any value.
             let mut next = 0;
             for (out, time) in column.floats.iter_mut().zip(step_times(self.grid)) {
-                let time = select.time.apply(time);
+                let time = select.time.evaluation_time_for_step(time);
                 while next < timestamps.len() && timestamps[next] <= time {
                     next += 1;
                 }
@@ -197,7 +197,7 @@ impl Evaluator<'_> {
         let mut next = 0;
         let mut next_histogram = 0;
         for (step, time) in step_times(self.grid).enumerate() {
-            let time = select.time.apply(time);
+            let time = select.time.evaluation_time_for_step(time);
             while next < timestamps.len() && timestamps[next] <= time {
                 next += 1;
             }
@@ -262,7 +262,7 @@ impl Evaluator<'_> {
         }
 
         for (step, time) in step_times(self.grid).enumerate() {
-            let time = select.time.apply(time);
+            let time = select.time.evaluation_time_for_step(time);
             let after = time.saturating_sub(lookback);
             let until = time.saturating_add(lookback);
             let near_floats = slice_by_time(&floats, after, until, |p| p.0);

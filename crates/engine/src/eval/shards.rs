@@ -26,8 +26,8 @@ struct ThreadResult<T> {
 impl Evaluator<'_> {
     /// Creates an accumulator with `new` and calls `fill` to add the series to it.
     ///
-    /// If `can_split` returns true, `fill` runs once per shard of the source, with one accumulator
-    /// per thread, and `merge` combines the accumulators.
+    /// If `can_split` returns true, `fill` runs once per storage shard, with one accumulator per
+    /// thread, and `merge` combines the accumulators.
     pub(super) fn evaluate_by_shard<T: Send>(
         &self,
         can_split: impl FnOnce() -> bool,
@@ -36,8 +36,9 @@ impl Evaluator<'_> {
         merge: impl Fn(&mut T, T) -> Result<(), EvalError>,
     ) -> Result<T, EvalError> {
         let should_split =
-            !self.select_options.sharding_attempted && !self.ctx.budget.is_inline() && can_split();
-        let thread_results = if should_split { self.run_on_shards(&new, &fill)? } else { Vec::new() };
+            !self.select_options.sharding_attempted && !self.ctx.budget.is_on_shared_thread() && can_split();
+        let thread_results =
+            if should_split { self.accumulate_shards_in_parallel(&new, &fill)? } else { Vec::new() };
         let mut values = thread_results.into_iter().map(|result| {
             self.with_annotations(|annotations| annotations.merge(result.annotations.into_inner()));
             result.value
@@ -58,10 +59,10 @@ impl Evaluator<'_> {
 
     /// Runs `fill` on each shard and returns the result of each thread.
     ///
-    /// Returns no results if the source has no shards or a shard has an evaluation error, because
+    /// Returns no results if the storage has no shards or a shard has an evaluation error, because
     /// only all series together determine which error there is, if any.
     #[inline(never)]
-    fn run_on_shards<T: Send>(
+    fn accumulate_shards_in_parallel<T: Send>(
         &self,
         new: &(impl Fn(&EvalContext) -> T + Sync),
         fill: &(impl Fn(&Evaluator<'_>, &mut T) -> Result<(), EvalError> + Sync),

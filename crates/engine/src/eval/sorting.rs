@@ -80,7 +80,7 @@ impl Evaluator<'_> {
             self.with_annotations(|n| n.add_sort_in_range_query_warning(span));
         }
 
-        let mut columns = self.collect_vector(&call.args[0])?;
+        let mut columns = self.evaluate_and_collect_vector(&call.args[0])?;
         columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
         let by_value = key == SortKey::Value;
         if by_value {
@@ -101,8 +101,8 @@ impl Evaluator<'_> {
         } else if self.num_steps() == 1 {
             let names: Vec<&str> = call.args[1..].iter().filter_map(string_argument).collect();
             columns.list.sort_by(|a, b| {
-                let a = self.effective_labels(a);
-                let b = self.effective_labels(b);
+                let a = self.labels_after_name_removal(a);
+                let b = self.labels_after_name_removal(b);
                 let value = |l: &model::Labels, name: &str| l.get(name).unwrap_or("").to_owned();
                 let order = names
                     .iter()

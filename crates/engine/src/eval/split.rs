@@ -24,7 +24,7 @@ pub(super) struct SplitSamples {
 
 impl SplitSamples {
     /// Takes the samples out of `data`. Buffers are swapped, so that `data` can reuse the old ones.
-    pub(super) fn load_series(&mut self, data: &mut SeriesData, with_starts: bool) {
+    pub(super) fn take_samples_from_series(&mut self, data: &mut SeriesData, with_starts: bool) {
         self.histograms.clear();
         self.histogram_starts.clear();
         self.start_timestamps.clear();
@@ -62,7 +62,7 @@ impl SplitSamples {
     }
 
     /// Loads the values of a subquery's column as samples.
-    pub(super) fn load_column(&mut self, column: &Column, grid: StepGrid) {
+    pub(super) fn load_samples_from_subquery_result(&mut self, column: &Column, grid: StepGrid) {
         *self = Self {
             timestamps: std::mem::take(&mut self.timestamps),
             values: std::mem::take(&mut self.values),

@@ -35,7 +35,7 @@ fn label_hash_ratio(labels: &Labels) -> f64 {
 }
 
 /// Orders values for `topk` (largest first) or `bottomk`; NaN comes last in both.
-fn compare_for_rank(op: AggregateOp, a: f64, b: f64) -> Ordering {
+fn compare_for_topk_or_bottomk(op: AggregateOp, a: f64, b: f64) -> Ordering {
     match (a.is_nan(), b.is_nan()) {
         (true, true) => Ordering::Equal,
         (true, false) => Ordering::Greater,
@@ -48,19 +48,21 @@ fn compare_for_rank(op: AggregateOp, a: f64, b: f64) -> Ordering {
 }
 
 impl Evaluator<'_> {
-    pub(super) fn stream_selecting_aggregation(
+    pub(super) fn evaluate_topk_like_aggregation(
         &self,
         aggregation: &AggregateNode,
         span: Span,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        self.select_among_candidates(aggregation, span, sink, || self.collect_vector(&aggregation.inner))
+        self.evaluate_topk_like_over_candidates(aggregation, span, sink, || {
+            self.evaluate_and_collect_vector(&aggregation.inner)
+        })
     }
 
     /// Evaluates `topk`, `bottomk`, `limitk` or `limit_ratio` over the columns that `candidates`
     /// returns. The candidates are evaluated even if nothing will be selected, because their errors
     /// and annotations must still be reported.
-    pub(super) fn select_among_candidates(
+    pub(super) fn evaluate_topk_like_over_candidates(
         &self,
         aggregation: &AggregateNode,
         span: Span,
@@ -112,7 +114,7 @@ impl Evaluator<'_> {
 
         // Which series are selected depends on their labels, so first remove the metric names that
         // are marked as dropped, whether or not columns with equal labels were merged.
-        if !self.delays_name_removal() {
+        if !self.is_metric_name_removal_delayed() {
             for column in columns.list.iter_mut().filter(|column| column.drop_name) {
                 column.labels = without_metadata_labels(&column.labels);
             }
@@ -123,7 +125,7 @@ impl Evaluator<'_> {
         let mut kept: Vec<Option<Column>> = columns.list.iter().map(|_| None).collect();
         let mut order: Vec<usize> = Vec::new();
         for members in &groups {
-            self.ctx.budget.check_may_continue()?;
+            self.ctx.budget.check_cancellation_and_limits()?;
             match aggregation.op {
                 AggregateOp::LimitRatio => select_limit_ratio(members, &params, &columns.list, &mut kept),
                 AggregateOp::Limitk => select_limitk(members, &params, &columns.list, &mut kept),
@@ -160,12 +162,15 @@ impl Evaluator<'_> {
         for (column_index, column) in columns.iter().enumerate() {
             grouping.write_group_key(
                 &column.labels,
-                self.delays_name_removal() || !column.drop_name,
+                self.is_metric_name_removal_delayed() || !column.drop_name,
                 &mut key,
             );
             let group_index = *index_by_key.entry_ref(key.as_slice()).or_insert_with(|| {
                 // Decoding cannot fail: the group key consists of canonically encoded label pairs.
-                groups.push((Labels::from_canonical(&key).unwrap_or_else(|_| Labels::empty()), Vec::new()));
+                groups.push((
+                    Labels::from_canonical_bytes(&key).unwrap_or_else(|_| Labels::empty()),
+                    Vec::new(),
+                ));
                 groups.len() - 1
             });
             groups[group_index].1.push(column_index);
@@ -194,7 +199,7 @@ impl Evaluator<'_> {
         let mut candidates: Vec<usize> = Vec::with_capacity(members.len());
         let mut meter = Meter::new(&self.ctx.budget);
         for (step, k) in params.iter().enumerate() {
-            meter.record_work(members.len())?;
+            meter.count_samples_and_check_budget(members.len())?;
             // The caller has checked that `k` fits into an i64.
             let k = (*k as i64).clamp(0, members.len() as i64) as usize;
             candidates.clear();
@@ -203,9 +208,11 @@ impl Evaluator<'_> {
                 continue;
             }
 
-            // Equal values are ranked by column index, which follows the order of the labels.
+            // Series with equal values are ranked by their index, which follows the order of their
+            // labels.
             let compare = |a: &usize, b: &usize| {
-                compare_for_rank(op, columns[*a].floats[step], columns[*b].floats[step]).then(a.cmp(b))
+                compare_for_topk_or_bottomk(op, columns[*a].floats[step], columns[*b].floats[step])
+                    .then(a.cmp(b))
             };
             if k < candidates.len() {
                 candidates.select_nth_unstable_by(k - 1, compare);
@@ -229,8 +236,10 @@ impl Evaluator<'_> {
 fn retain_top_k_candidates(op: AggregateOp, k: usize, columns: &mut Vec<Column>) {
     let mut values: Vec<f64> = columns.iter().map(|c| c.floats[0]).filter(|v| !is_absent(*v)).collect();
     if matches!(op, AggregateOp::Topk | AggregateOp::Bottomk) && k < values.len() {
-        let (_, kth, _) = values.select_nth_unstable_by(k - 1, |a, b| compare_for_rank(op, *a, *b));
-        columns.retain(|c| is_absent(c.floats[0]) || compare_for_rank(op, c.floats[0], *kth).is_le());
+        let (_, kth, _) =
+            values.select_nth_unstable_by(k - 1, |a, b| compare_for_topk_or_bottomk(op, *a, *b));
+        columns
+            .retain(|c| is_absent(c.floats[0]) || compare_for_topk_or_bottomk(op, c.floats[0], *kth).is_le());
     }
 }
 
@@ -238,7 +247,7 @@ fn retain_top_k_candidates(op: AggregateOp, k: usize, columns: &mut Vec<Column>)
 fn copy_value_at_step(kept: &mut Option<Column>, from: &Column, step: usize) {
     let column = kept.get_or_insert_with(|| Column {
         drop_name: from.drop_name,
-        ..Column::without_values(from.labels.clone(), from.floats.len())
+        ..Column::new_empty(from.labels.clone(), from.floats.len())
     });
     if let Some(cell) = from.value_at(step) {
         column.set_value(step, cell);

@@ -6,7 +6,7 @@ use model::histogram::{ResetHint, Span, exponential_bound};
 use super::buckets::{LayoutBuilder, indexed_buckets, reduce_resolution};
 use super::custom_bounds;
 use super::sum::CompensationTerms;
-use super::zero::reconcile_zero_buckets;
+use super::zero::widen_to_common_zero_bucket;
 use crate::kahan::compensated_add;
 
 /// The error for combining a histogram that has exponential buckets with one that has custom
@@ -26,15 +26,19 @@ pub(crate) struct AddOutcome {
 
 /// Adds the histogram `other` to `h`, reconciling their bucket layouts.
 pub(crate) fn add_histogram(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
-    add_with_sign(h, other, 1.0)
+    add_or_subtract_histogram(h, other, 1.0)
 }
 
 /// Subtracts the histogram `other` from `h`, reconciling their bucket layouts.
 pub(crate) fn subtract_histogram(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
-    add_with_sign(h, other, -1.0)
+    add_or_subtract_histogram(h, other, -1.0)
 }
 
-fn add_with_sign(h: &mut Histogram, other: &Histogram, sign: f64) -> Result<AddOutcome, Incompatible> {
+fn add_or_subtract_histogram(
+    h: &mut Histogram,
+    other: &Histogram,
+    sign: f64,
+) -> Result<AddOutcome, Incompatible> {
     if h.has_custom_buckets() != other.has_custom_buckets() {
         return Err(Incompatible);
     }
@@ -42,7 +46,7 @@ fn add_with_sign(h: &mut Histogram, other: &Histogram, sign: f64) -> Result<AddO
     h.integer = false;
     let mut outcome = AddOutcome { resets_collide: merge_reset_hints(h, other), bounds_reconciled: false };
     if !h.has_custom_buckets() {
-        let (other_zero_count, _) = reconcile_zero_buckets(h, other, &mut None);
+        let (other_zero_count, _) = widen_to_common_zero_bucket(h, other, &mut None);
         h.zero_count += sign * other_zero_count;
     }
     h.count += sign * other.count;
@@ -60,7 +64,7 @@ fn add_with_sign(h: &mut Histogram, other: &Histogram, sign: f64) -> Result<AddO
             );
         } else {
             outcome.bounds_reconciled = true;
-            add_with_common_bounds(h, other, sign, &mut None);
+            add_histogram_on_common_bucket_bounds(h, other, sign, &mut None);
         }
         return Ok(outcome);
     }
@@ -169,7 +173,7 @@ fn add_buckets(
 
 /// Adds `other`, multiplied by `sign`, to `h` when their custom bucket bounds differ. The result
 /// has only the bounds that both histograms share.
-pub(super) fn add_with_common_bounds(
+pub(super) fn add_histogram_on_common_bucket_bounds(
     h: &mut Histogram,
     other: &Histogram,
     sign: f64,

@@ -191,7 +191,7 @@ pub(crate) fn all_buckets(h: &Histogram) -> Vec<Bucket> {
 
 /// Returns the fraction of a bucket's width at or below `value`, which must be strictly inside its
 /// finite bounds.
-pub(crate) fn fraction_below(bucket: &Bucket, value: f64, linear: bool) -> f64 {
+pub(crate) fn bucket_fraction_below(bucket: &Bucket, value: f64, linear: bool) -> f64 {
     if linear {
         return (value - bucket.lower) / (bucket.upper - bucket.lower);
     }

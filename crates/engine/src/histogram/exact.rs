@@ -68,7 +68,7 @@ impl BucketSums {
         let other: Vec<(i32, ExactSum)> = indexed_buckets(spans, buckets)
             .map(|(index, count)| (index, ExactSum::from_value(count)))
             .collect();
-        self.merge_indexed_sums(other.iter().map(|(index, exact)| (*index, exact)));
+        self.merge_sums_by_bucket_index(other.iter().map(|(index, exact)| (*index, exact)));
     }
 
     fn merge(&mut self, other: &Self) {
@@ -76,25 +76,25 @@ impl BucketSums {
             self.buckets.iter_mut().zip(&other.buckets).for_each(|(sum, b)| sum.merge(b));
             return;
         }
-        self.merge_indexed_sums(other.indexed_bucket_sums());
+        self.merge_sums_by_bucket_index(other.sums_by_bucket_index());
     }
 
-    fn indexed_bucket_sums(&self) -> impl Iterator<Item = (i32, &ExactSum)> {
+    fn sums_by_bucket_index(&self) -> impl Iterator<Item = (i32, &ExactSum)> {
         let placeholders: Vec<f64> = vec![0.0; self.buckets.len()];
         let indices: Vec<i32> = indexed_buckets(&self.spans, &placeholders).map(|(index, _)| index).collect();
         indices.into_iter().zip(&self.buckets)
     }
 
-    fn merge_indexed_sums<'e>(&mut self, other: impl Iterator<Item = (i32, &'e ExactSum)>) {
+    fn merge_sums_by_bucket_index<'e>(&mut self, other: impl Iterator<Item = (i32, &'e ExactSum)>) {
         let mut by_index: BTreeMap<i32, ExactSum> =
-            self.indexed_bucket_sums().map(|(index, sum)| (index, sum.clone())).collect();
+            self.sums_by_bucket_index().map(|(index, sum)| (index, sum.clone())).collect();
         for (index, exact) in other {
             by_index.entry(index).or_default().merge(exact);
         }
-        *self = Self::from_indexed(by_index);
+        *self = Self::from_sums_by_bucket_index(by_index);
     }
 
-    fn from_indexed(by_index: BTreeMap<i32, ExactSum>) -> Self {
+    fn from_sums_by_bucket_index(by_index: BTreeMap<i32, ExactSum>) -> Self {
         let mut layout = LayoutBuilder::default();
         let mut buckets = Vec::with_capacity(by_index.len());
         for (index, exact) in by_index {
@@ -106,7 +106,7 @@ impl BucketSums {
 }
 
 impl LayoutSum {
-    fn with_layout_of(h: &Histogram) -> Self {
+    fn with_bucket_layout_of(h: &Histogram) -> Self {
         Self {
             schema: h.schema,
             zero_threshold: h.zero_threshold,
@@ -126,7 +126,7 @@ impl LayoutSum {
     }
 
     /// Compares layouts in a total order, in which only identical layouts are equal.
-    fn compare_layout(&self, other: &Self) -> Ordering {
+    fn compare_bucket_layout(&self, other: &Self) -> Ordering {
         let by_bounds = || {
             let bits = |l: &Self| l.custom_bounds().iter().map(|b| b.to_bits()).collect::<Vec<_>>();
             bits(self).cmp(&bits(other))
@@ -137,7 +137,7 @@ impl LayoutSum {
             .then_with(by_bounds)
     }
 
-    fn has_layout_of(&self, h: &Histogram) -> bool {
+    fn has_bucket_layout_of(&self, h: &Histogram) -> bool {
         self.schema == h.schema
             && self.zero_threshold.to_bits() == h.zero_threshold.to_bits()
             && self.custom_bounds().len() == custom_bounds(h).len()
@@ -154,11 +154,11 @@ impl ExactHistogram {
             self.single = Some(Arc::clone(h));
             return;
         }
-        self.accumulate_deferred_histogram();
+        self.move_first_histogram_into_sums();
         self.accumulate_histogram(h);
     }
 
-    fn accumulate_deferred_histogram(&mut self) {
+    fn move_first_histogram_into_sums(&mut self) {
         if let Some(single) = self.single.take() {
             self.accumulate_histogram(&single);
         }
@@ -168,10 +168,10 @@ impl ExactHistogram {
         self.count.add(h.count);
         self.sum.add(h.sum);
 
-        let index = match self.layouts.iter().position(|l| l.has_layout_of(h)) {
+        let index = match self.layouts.iter().position(|l| l.has_bucket_layout_of(h)) {
             Some(index) => index,
             None => {
-                self.layouts.push(LayoutSum::with_layout_of(h));
+                self.layouts.push(LayoutSum::with_bucket_layout_of(h));
                 self.layouts.len() - 1
             }
         };
@@ -192,15 +192,15 @@ impl ExactHistogram {
             return;
         }
 
-        self.accumulate_deferred_histogram();
-        other.accumulate_deferred_histogram();
+        self.move_first_histogram_into_sums();
+        other.move_first_histogram_into_sums();
         self.histogram_count += other.histogram_count;
         self.hints |= other.hints;
         self.count.merge(&other.count);
         self.sum.merge(&other.sum);
 
         for layout in other.layouts {
-            match self.layouts.iter_mut().find(|l| l.compare_layout(&layout).is_eq()) {
+            match self.layouts.iter_mut().find(|l| l.compare_bucket_layout(&layout).is_eq()) {
                 None => self.layouts.push(layout),
                 Some(existing) => {
                     existing.zero_count.merge(&layout.zero_count);
@@ -212,7 +212,7 @@ impl ExactHistogram {
     }
 
     /// Whether exponential and custom buckets were mixed, in which case the sum is undefined.
-    pub(crate) fn mixes_exponential_and_custom(&self) -> bool {
+    pub(crate) fn mixes_exponential_and_custom_buckets(&self) -> bool {
         let customs = self.layouts.iter().filter(|l| l.has_custom_buckets()).count();
         customs > 0 && customs < self.layouts.len()
     }
@@ -230,8 +230,8 @@ impl ExactHistogram {
     }
 
     /// Returns the summed histogram, or the mean if `mean` is set, without removing empty buckets.
-    /// The result is meaningless if [`ExactHistogram::mixes_exponential_and_custom`].
-    pub(crate) fn finish(&self, mean: bool) -> Histogram {
+    /// The result is meaningless if [`ExactHistogram::mixes_exponential_and_custom_buckets`].
+    pub(crate) fn to_sum_or_mean(&self, mean: bool) -> Histogram {
         if let Some(single) = &self.single {
             let mut h = (**single).clone();
             h.integer &= !mean;
@@ -255,9 +255,9 @@ impl ExactHistogram {
         let mut zero = ExactSum::default();
         let (positive, negative) = if self.layouts.iter().any(LayoutSum::has_custom_buckets) {
             h.schema = CUSTOM_BUCKETS_SCHEMA;
-            self.merge_custom_layouts(&mut h)
+            self.merge_custom_bucket_layouts(&mut h)
         } else {
-            self.merge_exponential_layouts(&mut h, &mut zero)
+            self.merge_exponential_bucket_layouts(&mut h, &mut zero)
         };
         h.zero_count = round(&zero);
 
@@ -270,7 +270,7 @@ impl ExactHistogram {
     }
 
     /// Merges the custom bucket layouts onto their common bounds, and stores these bounds in `h`.
-    fn merge_custom_layouts(&self, h: &mut Histogram) -> (BucketSums, BucketSums) {
+    fn merge_custom_bucket_layouts(&self, h: &mut Histogram) -> (BucketSums, BucketSums) {
         if let [only] = self.layouts.as_slice() {
             h.custom_values.clone_from(&only.custom_bounds);
             return (only.positive.clone(), BucketSums::default());
@@ -287,7 +287,7 @@ impl ExactHistogram {
 
         let mut by_index: BTreeMap<i32, ExactSum> = BTreeMap::new();
         for layout in &self.layouts {
-            for (index, exact) in layout.positive.indexed_bucket_sums() {
+            for (index, exact) in layout.positive.sums_by_bucket_index() {
                 let upper = usize::try_from(index).ok().and_then(|i| layout.custom_bounds().get(i));
                 let target = upper.map_or(common.len(), |upper| common.partition_point(|c| c < upper));
                 by_index.entry(target as i32).or_default().merge(exact);
@@ -295,12 +295,16 @@ impl ExactHistogram {
         }
 
         h.custom_values = Some(common.into());
-        (BucketSums::from_indexed(by_index), BucketSums::default())
+        (BucketSums::from_sums_by_bucket_index(by_index), BucketSums::default())
     }
 
     /// Merges the exponential layouts into the coarsest schema and a common zero bucket, and stores
     /// schema and threshold in `h`.
-    fn merge_exponential_layouts(&self, h: &mut Histogram, zero: &mut ExactSum) -> (BucketSums, BucketSums) {
+    fn merge_exponential_bucket_layouts(
+        &self,
+        h: &mut Histogram,
+        zero: &mut ExactSum,
+    ) -> (BucketSums, BucketSums) {
         h.schema = self.layouts.iter().map(|l| l.schema).min().unwrap_or(0);
         let thresholds = || self.layouts.iter().map(|l| l.zero_threshold);
         let mut threshold = thresholds().filter(|t| !t.is_nan()).fold(f64::NEG_INFINITY, f64::max);
@@ -319,7 +323,7 @@ impl ExactHistogram {
             let previous_threshold = threshold;
             for layout in self.layouts.iter().filter(|l| l.zero_threshold < previous_threshold) {
                 for (index, exact) in
-                    layout.positive.indexed_bucket_sums().chain(layout.negative.indexed_bucket_sums())
+                    layout.positive.sums_by_bucket_index().chain(layout.negative.sums_by_bucket_index())
                 {
                     let lower = exponential_bound(index.wrapping_sub(1), layout.schema);
                     let upper = exponential_bound(index, layout.schema);
@@ -337,7 +341,7 @@ impl ExactHistogram {
         let mut sides = [BTreeMap::new(), BTreeMap::new()];
         for layout in &self.layouts {
             for (side, by_index) in [&layout.positive, &layout.negative].into_iter().zip(&mut sides) {
-                for (index, exact) in side.indexed_bucket_sums() {
+                for (index, exact) in side.sums_by_bucket_index() {
                     let lower = exponential_bound(index.wrapping_sub(1), layout.schema);
                     if layout.zero_threshold < threshold && lower < threshold {
                         zero.merge(exact);
@@ -349,7 +353,7 @@ impl ExactHistogram {
             }
         }
 
-        let [positive, negative] = sides.map(BucketSums::from_indexed);
+        let [positive, negative] = sides.map(BucketSums::from_sums_by_bucket_index);
         (positive, negative)
     }
 
@@ -377,7 +381,7 @@ impl ExactHistogram {
         self.sum.write(writer);
 
         let mut layouts: Vec<&LayoutSum> = self.layouts.iter().collect();
-        layouts.sort_by(|a, b| a.compare_layout(b));
+        layouts.sort_by(|a, b| a.compare_bucket_layout(b));
         writer.write_varint(layouts.len() as u64);
         for layout in layouts {
             writer.write_u8(layout.schema as u8);
@@ -392,7 +396,7 @@ impl ExactHistogram {
             for side in [&layout.positive, &layout.negative] {
                 writer.write_varint(side.buckets.len() as u64);
                 let mut next = 0i64;
-                for (index, exact) in side.indexed_bucket_sums() {
+                for (index, exact) in side.sums_by_bucket_index() {
                     writer.write_signed_varint(i64::from(index) - next);
                     next = i64::from(index) + 1;
                     exact.write(writer);
@@ -437,7 +441,7 @@ impl ExactHistogram {
                     next = i64::from(index) + 1;
                     by_index.insert(index, ExactSum::read(reader)?);
                 }
-                *side = BucketSums::from_indexed(by_index);
+                *side = BucketSums::from_sums_by_bucket_index(by_index);
             }
 
             let [positive, negative] = sides;

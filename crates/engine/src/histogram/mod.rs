@@ -15,7 +15,7 @@ mod trim;
 mod zero;
 
 pub(crate) use add::{AddOutcome, Incompatible, add_histogram, subtract_histogram};
-pub(crate) use buckets::{Bucket, all_buckets, compact_histogram, copy_to_schema, fraction_below};
+pub(crate) use buckets::{Bucket, all_buckets, bucket_fraction_below, compact_histogram, copy_to_schema};
 pub(crate) use exact::ExactHistogram;
 pub(crate) use reset::{histograms_equal, is_counter_reset};
 pub(crate) use sum::{HistogramMean, HistogramSum};

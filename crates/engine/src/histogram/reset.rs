@@ -25,7 +25,7 @@ pub(crate) fn is_counter_reset(h: &Histogram, previous: &Histogram) -> bool {
             return true;
         }
         if !same_bounds(custom_bounds(h), custom_bounds(previous)) {
-            return has_reset_on_common_bounds(h, previous);
+            return has_counter_reset_in_shared_buckets(h, previous);
         }
     }
 
@@ -99,7 +99,7 @@ fn has_bucket_reset(
 }
 
 /// Whether any bucket count decreased, compared on the custom bounds that both histograms have.
-fn has_reset_on_common_bounds(h: &Histogram, previous: &Histogram) -> bool {
+fn has_counter_reset_in_shared_buckets(h: &Histogram, previous: &Histogram) -> bool {
     let current_bounds = custom_bounds(h);
     let previous_bounds = custom_bounds(previous);
     let upper = |custom: &[f64], h: &Histogram, index: i32| upper_bound(index, h.schema, custom);

@@ -4,9 +4,11 @@
 use model::Histogram;
 use model::histogram::{Span, exponential_bound};
 
-use super::add::{AddOutcome, Incompatible, add_with_common_bounds, merge_reset_hints, same_bounds};
+use super::add::{
+    AddOutcome, Incompatible, add_histogram_on_common_bucket_bounds, merge_reset_hints, same_bounds,
+};
 use super::buckets::{LayoutBuilder, index_in_coarser_schema, indexed_buckets};
-use super::zero::reconcile_zero_buckets;
+use super::zero::widen_to_common_zero_bucket;
 use super::{custom_bounds, divide_histogram, multiply_histogram};
 use crate::kahan::compensated_add;
 
@@ -52,10 +54,10 @@ impl HistogramSum {
         }
 
         let custom = h.has_custom_buckets();
-        let zero = if custom { None } else { Some(reconcile_zero_buckets(h, other, &mut self.terms)) };
+        let zero = if custom { None } else { Some(widen_to_common_zero_bucket(h, other, &mut self.terms)) };
         if custom && !same_bounds(custom_bounds(h), custom_bounds(other)) {
             outcome.bounds_reconciled = true;
-            add_with_common_bounds(h, other, 1.0, &mut self.terms);
+            add_histogram_on_common_bucket_bounds(h, other, 1.0, &mut self.terms);
         }
 
         let Some(terms) = &mut self.terms else { return Ok(outcome) };
@@ -132,7 +134,7 @@ impl HistogramSum {
 
     /// Returns the summed histogram with the compensation terms applied, without removing empty
     /// buckets.
-    pub(crate) fn finish(self) -> Histogram {
+    pub(crate) fn into_sum_histogram(self) -> Histogram {
         let mut h = self.sum;
         if let Some(t) = self.terms {
             h.zero_count += t.zero;
@@ -230,7 +232,7 @@ impl HistogramMean {
         Self { state: HistogramSum::new(first), count: 1.0, incremental: false }
     }
 
-    /// Adds `other` to the mean. After an error, the mean is meaningless.
+    /// Adds the histogram `other` to the running mean. After an error, the mean is meaningless.
     pub(crate) fn add(&mut self, other: &Histogram) -> Result<AddOutcome, Incompatible> {
         self.count += 1.0;
         if !self.incremental {
@@ -254,23 +256,24 @@ impl HistogramMean {
     }
 
     /// Returns the mean histogram, without removing empty buckets.
-    pub(crate) fn finish(mut self) -> Histogram {
+    pub(crate) fn into_mean_histogram(mut self) -> Histogram {
         if !self.incremental {
             self.state.divide_by(self.count);
         }
-        self.state.finish()
+        self.state.into_sum_histogram()
     }
 }
 
-fn any_count_or_sum_matches(h: &Histogram, test: impl Fn(f64) -> bool) -> bool {
+fn any_histogram_count_or_sum_satisfies(h: &Histogram, test: impl Fn(f64) -> bool) -> bool {
     [h.zero_count, h.count, h.sum].into_iter().any(&test)
         || h.positive_buckets.iter().chain(&h.negative_buckets).any(|b| test(*b))
 }
 
 fn is_near_overflow(h: &Histogram) -> bool {
-    any_count_or_sum_matches(h, |v| v.abs() > 1e300)
+    any_histogram_count_or_sum_satisfies(h, |v| v.abs() > 1e300)
 }
 
 fn has_overflowed(h: &Histogram) -> bool {
-    any_count_or_sum_matches(h, f64::is_infinite) || custom_bounds(h).iter().any(|v| v.is_infinite())
+    any_histogram_count_or_sum_satisfies(h, f64::is_infinite)
+        || custom_bounds(h).iter().any(|v| v.is_infinite())
 }

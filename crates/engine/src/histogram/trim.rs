@@ -3,7 +3,7 @@
 use model::Histogram;
 
 use super::buckets::{
-    Bucket, compact_histogram, fraction_below, negative_buckets, positive_buckets, zero_bucket,
+    Bucket, bucket_fraction_below, compact_histogram, negative_buckets, positive_buckets, zero_bucket,
 };
 
 /// Keeps the observations below `cutoff` if `trim_upper` is set, or else those above it,
@@ -23,7 +23,7 @@ pub(crate) fn trim_histogram(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
             let (keep, middle) = if keeps_whole {
                 (bucket.count, bucket_midpoint(bucket.lower, bucket.upper, positive, custom))
             } else if keeps_part {
-                trim_bucket(&bucket, cutoff, trim_upper, positive, custom)
+                trim_bucket_at_cutoff(&bucket, cutoff, trim_upper, positive, custom)
             } else {
                 (0.0, 0.0)
             };
@@ -66,7 +66,13 @@ pub(crate) fn trim_histogram(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
 }
 
 /// Returns the count and midpoint of the remaining part of a bucket that contains `cutoff`.
-fn trim_bucket(bucket: &Bucket, cutoff: f64, trim_upper: bool, positive: bool, custom: bool) -> (f64, f64) {
+fn trim_bucket_at_cutoff(
+    bucket: &Bucket,
+    cutoff: f64,
+    trim_upper: bool,
+    positive: bool,
+    custom: bool,
+) -> (f64, f64) {
     if bucket.lower == f64::NEG_INFINITY || bucket.upper == f64::INFINITY {
         return trim_infinite_bucket(bucket, cutoff, trim_upper);
     }
@@ -76,7 +82,7 @@ fn trim_bucket(bucket: &Bucket, cutoff: f64, trim_upper: bool, positive: bool, c
     } else if cutoff >= bucket.upper {
         bucket.count
     } else {
-        bucket.count * fraction_below(bucket, cutoff, custom)
+        bucket.count * bucket_fraction_below(bucket, cutoff, custom)
     };
     if trim_upper {
         (count_below, bucket_midpoint(bucket.lower, cutoff, positive, custom))
@@ -85,7 +91,7 @@ fn trim_bucket(bucket: &Bucket, cutoff: f64, trim_upper: bool, positive: bool, c
     }
 }
 
-/// Like [`trim_bucket`], for an infinitely wide bucket, in which the distribution of observations
+/// Like [`trim_bucket_at_cutoff`], for an infinitely wide bucket, in which the distribution of observations
 /// is unknown.
 fn trim_infinite_bucket(bucket: &Bucket, cutoff: f64, trim_upper: bool) -> (f64, f64) {
     let finite_or_zero = |x: f64| if x.is_infinite() { 0.0 } else { x };

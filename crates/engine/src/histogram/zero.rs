@@ -73,7 +73,7 @@ pub(super) fn zero_count_for_threshold(h: &Histogram, threshold: f64) -> (f64, f
 
 /// Widens the zero bucket of `h` until it covers that of `other` and ends at a bucket boundary of both. Returns the
 /// zero count that `other` has with that threshold, and its compensation.
-pub(super) fn reconcile_zero_buckets(
+pub(super) fn widen_to_common_zero_bucket(
     h: &mut Histogram,
     other: &Histogram,
     terms: &mut Option<CompensationTerms>,
@@ -110,13 +110,21 @@ fn remove_buckets_in_zero_bucket(h: &mut Histogram, terms: &mut Option<Compensat
         Some(terms) => {
             terms.positive.iter_mut().take(positive).for_each(|b| *b = 0.0);
             terms.negative.iter_mut().take(negative).for_each(|b| *b = 0.0);
-            compact_compensated_buckets(&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive);
-            compact_compensated_buckets(&mut h.negative_spans, &mut h.negative_buckets, &mut terms.negative);
+            drop_empty_kahan_summed_buckets(
+                &mut h.positive_spans,
+                &mut h.positive_buckets,
+                &mut terms.positive,
+            );
+            drop_empty_kahan_summed_buckets(
+                &mut h.negative_spans,
+                &mut h.negative_buckets,
+                &mut terms.negative,
+            );
         }
     }
 }
 
-fn compact_compensated_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>, terms: &mut Vec<f64>) {
+fn drop_empty_kahan_summed_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>, terms: &mut Vec<f64>) {
     let mut layout = LayoutBuilder::default();
     let mut kept_terms = Vec::with_capacity(terms.len());
     for ((index, count), term) in indexed_buckets(spans, buckets).zip(terms.iter()) {

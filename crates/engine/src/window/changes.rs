@@ -45,7 +45,7 @@ fn samples_in_time_order<'a>(w: &Window<'a>) -> Option<Vec<MixedSample<'a>>> {
     (!samples.is_empty()).then_some(samples)
 }
 
-fn count_adjacent_pairs(
+fn count_differing_adjacent_samples(
     samples: &[MixedSample<'_>],
     differs: impl Fn(&MixedSample<'_>, &MixedSample<'_>) -> bool,
 ) -> Cell {
@@ -64,9 +64,9 @@ pub(super) fn count_resets(w: &Window<'_>) -> Option<Cell> {
         return Some(Cell::Float(w.values.windows(2).filter(|p| p[1] < p[0]).count() as f64));
     }
     let samples = samples_in_time_order(w)?;
-    Some(count_adjacent_pairs(&samples, |before, now| {
+    Some(count_differing_adjacent_samples(&samples, |before, now| {
         let restarted =
-            start_timestamps::start_indicates_reset(before.start, before.time, now.start, now.time);
+            start_timestamps::start_timestamp_indicates_reset(before.start, before.time, now.start, now.time);
         match (before.histogram, now.histogram) {
             (None, None) => now.value < before.value || restarted,
             (Some(earlier), Some(later)) => restarted || is_counter_reset(later, earlier),
@@ -81,7 +81,7 @@ pub(super) fn count_changes(w: &Window<'_>) -> Option<Cell> {
         return Some(Cell::Float(w.values.windows(2).filter(|p| changed(p[0], p[1])).count() as f64));
     }
     let samples = samples_in_time_order(w)?;
-    Some(count_adjacent_pairs(&samples, |before, now| match (before.histogram, now.histogram) {
+    Some(count_differing_adjacent_samples(&samples, |before, now| match (before.histogram, now.histogram) {
         (None, None) => changed(before.value, now.value),
         (Some(earlier), Some(later)) => !histograms_equal(later, earlier),
         _ => true,

@@ -10,7 +10,7 @@ use model::Histogram;
 use model::histogram::ResetHint;
 use promql::ast::{Extended, Span};
 
-use super::rate::{add_and_annotate, sub_and_annotate};
+use super::rate::{add_histogram_with_annotations, subtract_histogram_with_annotations};
 use super::{AnnotationSite, TimedHistogram, Window, start_timestamps};
 use crate::annotations::{Annotations, Operation};
 use crate::column::Cell;
@@ -62,7 +62,11 @@ pub(crate) fn interpolate_histograms(
 
 /// Returns the indices of the first and last sample that an `anchored` or `smoothed` window uses,
 /// or `None` if no sample lies in the range.
-fn boundary_indices<T>(points: &[T], time: impl Fn(&T) -> i64, w: &Window<'_>) -> Option<(usize, usize)> {
+fn first_and_last_sample_indices<T>(
+    points: &[T],
+    time: impl Fn(&T) -> i64,
+    w: &Window<'_>,
+) -> Option<(usize, usize)> {
     let mut last = points.len().checked_sub(1)?;
     let first = points[..last].partition_point(|p| time(p) <= w.start).saturating_sub(1);
     let smoothed = w.extended == Extended::Smoothed;
@@ -76,7 +80,7 @@ fn boundary_indices<T>(points: &[T], time: impl Fn(&T) -> i64, w: &Window<'_>) -
 /// Returns `points` with a zero sample inserted wherever a start timestamp indicates that the
 /// counter started. The callback `zero` builds that sample from the start timestamp and the
 /// following sample. The first sample's start timestamp counts only if it is later than `after`.
-fn insert_zero_samples<T: Clone>(
+fn insert_zeros_at_start_timestamps<T: Clone>(
     points: &[T],
     time: impl Fn(&T) -> i64,
     start_timestamps: &[i64],
@@ -87,7 +91,7 @@ fn insert_zero_samples<T: Clone>(
     for (index, point) in points.iter().enumerate() {
         let start = start_timestamps[index];
         let started = match index.checked_sub(1) {
-            Some(before) => start_timestamps::start_indicates_reset(
+            Some(before) => start_timestamps::start_timestamp_indicates_reset(
                 start_timestamps[before],
                 time(&points[before]),
                 start,
@@ -107,7 +111,7 @@ fn insert_zero_samples<T: Clone>(
 pub(super) fn extended_float_rate(w: &Window<'_>, is_counter: bool, per_second: bool) -> Option<Cell> {
     let mut points: Vec<(i64, f64)> = w.timestamps.iter().copied().zip(w.values.iter().copied()).collect();
     if is_counter && !w.start_timestamps.is_empty() {
-        points = insert_zero_samples(
+        points = insert_zeros_at_start_timestamps(
             &points,
             |p| p.0,
             w.start_timestamps,
@@ -116,7 +120,7 @@ pub(super) fn extended_float_rate(w: &Window<'_>, is_counter: bool, per_second: 
         );
     }
 
-    let (first, last) = boundary_indices(&points, |p| p.0, w)?;
+    let (first, last) = first_and_last_sample_indices(&points, |p| p.0, w)?;
     let smoothed = w.extended == Extended::Smoothed;
     let interpolate_after = |index: usize, time: i64| {
         let reset = is_counter && points[index + 1].1 < points[index].1;
@@ -169,11 +173,11 @@ pub(super) fn extended_histogram_rate(
             }),
         };
         with_zero_samples =
-            insert_zero_samples(points, |p| p.time, w.histogram_starts, w.extended_start, zero);
+            insert_zeros_at_start_timestamps(points, |p| p.time, w.histogram_starts, w.extended_start, zero);
         points = &with_zero_samples;
     }
 
-    let (first, last) = boundary_indices(points, |p| p.time, w)?;
+    let (first, last) = first_and_last_sample_indices(points, |p| p.time, w)?;
     let smoothed = w.extended == Extended::Smoothed;
     let custom = points[first].value.has_custom_buckets();
     for point in &points[first..=last] {
@@ -220,7 +224,7 @@ pub(super) fn extended_histogram_rate(
     }
 
     let mut result = right.clone();
-    if !sub_and_annotate(&mut result, &left, site) {
+    if !subtract_histogram_with_annotations(&mut result, &left, site) {
         return None;
     }
 
@@ -240,14 +244,14 @@ pub(super) fn extended_histogram_rate(
             let inside = points[from..last].iter().map(|p| &*p.value);
             for current in inside.chain([&right]) {
                 if is_counter_reset(current, previous)
-                    && !add_to_reset_correction(&mut correction, previous, site)
+                    && !add_to_counter_reset_correction(&mut correction, previous, site)
                 {
                     return None;
                 }
                 previous = current;
             }
         }
-        if correction.is_some_and(|c| !add_and_annotate(&mut result, &c, site)) {
+        if correction.is_some_and(|c| !add_histogram_with_annotations(&mut result, &c, site)) {
             return None;
         }
     }
@@ -260,7 +264,7 @@ pub(super) fn extended_histogram_rate(
     Some(Cell::Histogram(Arc::new(result)))
 }
 
-fn add_to_reset_correction(
+fn add_to_counter_reset_correction(
     sum: &mut Option<Histogram>,
     h: &Histogram,
     site: &mut AnnotationSite<'_>,
@@ -270,6 +274,6 @@ fn add_to_reset_correction(
             *sum = Some(h.clone());
             true
         }
-        Some(sum) => add_and_annotate(sum, h, site),
+        Some(sum) => add_histogram_with_annotations(sum, h, site),
     }
 }

@@ -16,10 +16,10 @@ pub(super) fn sum_over_time(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Op
     if w.histograms.is_empty() {
         return Some(Cell::Float(kahan::compensated_sum(w.values)));
     }
-    let first = first_histogram_if_unmixed(w, site)?;
+    let first = first_histogram_if_no_floats(w, site)?;
     let mut total = HistogramSum::new(first);
     accumulate_histograms(w.histograms, site, |h| total.add(h))?;
-    Some(Cell::Histogram(Arc::new(total.finish())))
+    Some(Cell::Histogram(Arc::new(total.into_sum_histogram())))
 }
 
 #[inline]
@@ -27,14 +27,14 @@ pub(super) fn avg_over_time(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Op
     if w.histograms.is_empty() {
         return (!w.values.is_empty()).then(|| Cell::Float(kahan::compensated_mean(w.values)));
     }
-    let first = first_histogram_if_unmixed(w, site)?;
+    let first = first_histogram_if_no_floats(w, site)?;
     let mut mean = HistogramMean::new(first);
     accumulate_histograms(w.histograms, site, |h| mean.add(h))?;
-    Some(Cell::Histogram(Arc::new(mean.finish())))
+    Some(Cell::Histogram(Arc::new(mean.into_mean_histogram())))
 }
 
 /// Returns the first histogram. Returns `None` and adds a warning if the window also has floats.
-fn first_histogram_if_unmixed<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a Histogram> {
+fn first_histogram_if_no_floats<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a Histogram> {
     if !w.values.is_empty() {
         site.annotate_mixed_types();
         return None;
@@ -119,12 +119,12 @@ pub(super) fn last_over_time(w: &Window<'_>) -> Option<Cell> {
     }
 }
 
-pub(super) fn first_timestamp(w: &Window<'_>) -> Option<Cell> {
+pub(super) fn ts_of_first_over_time(w: &Window<'_>) -> Option<Cell> {
     let times = w.timestamps.first().copied().into_iter().chain(w.histograms.first().map(|h| h.time));
     times.min().map(|t| Cell::Float(t as f64 / 1000.0))
 }
 
-pub(super) fn last_timestamp(w: &Window<'_>) -> Option<Cell> {
+pub(super) fn ts_of_last_over_time(w: &Window<'_>) -> Option<Cell> {
     let times = w.timestamps.last().copied().into_iter().chain(w.histograms.last().map(|h| h.time));
     times.max().map(|t| Cell::Float(t as f64 / 1000.0))
 }

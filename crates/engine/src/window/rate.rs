@@ -70,7 +70,7 @@ impl Extrapolation {
     /// `divisor`. Returns `None` if there are too few samples. `omitted` is the number of further
     /// samples between those at `timestamps`.
     #[inline]
-    pub(crate) fn for_window(
+    pub(crate) fn from_window_timestamps(
         timestamps: &[i64],
         omitted: usize,
         start: i64,
@@ -91,11 +91,11 @@ impl Extrapolation {
             divisor,
             factor: 0.0,
         };
-        extrapolation.factor = extrapolation.factor_for_start_gap(extrapolation.to_start);
+        extrapolation.factor = extrapolation.extrapolation_factor_for_start_gap(extrapolation.to_start);
         Some(extrapolation)
     }
 
-    fn factor_for_start_gap(&self, to_start: f64) -> f64 {
+    fn extrapolation_factor_for_start_gap(&self, to_start: f64) -> f64 {
         let ratio = if self.sampled_interval == 0.0 {
             1.0
         } else {
@@ -107,7 +107,12 @@ impl Extrapolation {
     /// Returns the extrapolated rate, increase or delta of `values`, the samples of the window that
     /// this extrapolation was computed for.
     #[inline(always)]
-    pub(crate) fn extrapolate_values(&self, values: &[f64], is_counter: bool, never_decreases: bool) -> f64 {
+    pub(crate) fn extrapolate_rate_or_delta(
+        &self,
+        values: &[f64],
+        is_counter: bool,
+        never_decreases: bool,
+    ) -> f64 {
         let first = values[0];
         let mut difference = values[values.len() - 1] - first;
         if is_counter && !never_decreases {
@@ -127,7 +132,7 @@ impl Extrapolation {
         {
             let to_zero = self.sampled_interval * (first / difference);
             if to_zero < self.to_start {
-                return difference * self.factor_for_start_gap(to_zero);
+                return difference * self.extrapolation_factor_for_start_gap(to_zero);
             }
         }
         difference * self.factor
@@ -161,7 +166,7 @@ fn correct_for_resets(w: &Window<'_>, mut difference: f64, site: &mut Annotation
             overlap_reported = true;
         }
         if now < before
-            || start_timestamps::start_indicates_reset(
+            || start_timestamps::start_timestamp_indicates_reset(
                 before_start,
                 w.timestamps[index - 1],
                 start,
@@ -250,7 +255,7 @@ fn extrapolated_histogram_rate(
     let mut h = match result.take() {
         None => (*first.value).clone(),
         Some(mut h) => {
-            if from_zero && !add_and_annotate(&mut h, &first.value, site) {
+            if from_zero && !add_histogram_with_annotations(&mut h, &first.value, site) {
                 return None;
             }
             h
@@ -273,7 +278,7 @@ fn histogram_difference(
     let start_timestamps = w.histogram_starts;
     let reset_at = |index: usize| {
         !start_timestamps.is_empty()
-            && start_timestamps::start_indicates_reset(
+            && start_timestamps::start_timestamp_indicates_reset(
                 start_timestamps[index - 1],
                 points[index - 1].time,
                 start_timestamps[index],
@@ -319,7 +324,7 @@ fn histogram_difference(
     }
 
     let mut h = copy_to_schema(last, min_schema);
-    if !sub_and_annotate(&mut h, previous, site) {
+    if !subtract_histogram_with_annotations(&mut h, previous, site) {
         return None;
     }
     if is_counter {
@@ -338,7 +343,7 @@ fn histogram_difference(
                 overlap_reported = true;
             }
             if (reset_at(index) || is_counter_reset(current, previous))
-                && !add_and_annotate(&mut h, previous, site)
+                && !add_histogram_with_annotations(&mut h, previous, site)
             {
                 return None;
             }
@@ -355,13 +360,21 @@ fn histogram_difference(
 
 /// Adds `other` to `h`. Returns `false` and adds a warning if exponential and custom buckets are
 /// mixed.
-pub(super) fn add_and_annotate(h: &mut Histogram, other: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
+pub(super) fn add_histogram_with_annotations(
+    h: &mut Histogram,
+    other: &Histogram,
+    site: &mut AnnotationSite<'_>,
+) -> bool {
     let outcome = add_histogram(h, other);
     annotate_histogram_arithmetic(outcome, Operation::Addition, site)
 }
 
-/// Subtracts `other` from `h`, with the result and annotations of [`add_and_annotate`].
-pub(super) fn sub_and_annotate(h: &mut Histogram, other: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
+/// Subtracts `other` from `h`, with the result and annotations of [`add_histogram_with_annotations`].
+pub(super) fn subtract_histogram_with_annotations(
+    h: &mut Histogram,
+    other: &Histogram,
+    site: &mut AnnotationSite<'_>,
+) -> bool {
     let outcome = subtract_histogram(h, other);
     annotate_histogram_arithmetic(outcome, Operation::Subtraction, site)
 }
@@ -426,7 +439,8 @@ pub(super) fn irate_or_idelta(w: &Window<'_>, is_rate: bool, site: &mut Annotati
     }
 
     let seconds = interval as f64 / 1000.0;
-    let restarted = start_timestamps::start_indicates_reset(before.start, before.time, now.start, now.time);
+    let restarted =
+        start_timestamps::start_timestamp_indicates_reset(before.start, before.time, now.start, now.time);
     match (before.histogram, now.histogram) {
         (None, None) => {
             let reset = is_rate && (now.value < before.value || restarted);
@@ -445,7 +459,7 @@ pub(super) fn irate_or_idelta(w: &Window<'_>, is_rate: bool, site: &mut Annotati
 
             let mut h = (**later).clone();
             let was_reset = is_rate && (restarted || is_counter_reset(later, earlier));
-            if !was_reset && !sub_and_annotate(&mut h, earlier, site) {
+            if !was_reset && !subtract_histogram_with_annotations(&mut h, earlier, site) {
                 return None;
             }
             h.reset_hint = ResetHint::Gauge;

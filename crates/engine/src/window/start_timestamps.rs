@@ -2,7 +2,12 @@
 
 /// Whether the start timestamps of two samples indicate a counter reset between them. A start of 0
 /// is unknown.
-pub(super) fn start_indicates_reset(previous_start: i64, previous: i64, start: i64, time: i64) -> bool {
+pub(super) fn start_timestamp_indicates_reset(
+    previous_start: i64,
+    previous: i64,
+    start: i64,
+    time: i64,
+) -> bool {
     if start == 0 || start >= time || start < previous || start == previous_start {
         return false;
     }

@@ -9,7 +9,10 @@ use std::ops::AddAssign;
 use model::STALE_NAN_BITS;
 use model::seam::SeriesData;
 
-use super::{Series, positions_in_range, select_samples, start_timestamp_at, value_fingerprint};
+use super::{
+    Series, copy_samples_at_positions, sample_positions_in_time_range, sample_value_fingerprint,
+    start_timestamp_at,
+};
 
 /// Prometheus's default lookback delta, in milliseconds.
 pub const LOOKBACK_MS: i64 = 300_000;
@@ -18,23 +21,24 @@ pub const LOOKBACK_MS: i64 = 300_000;
 /// series.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Comparison {
-    /// The number of source samples that are already stored with the same value.
+    /// The number of samples in the import source that are already stored with the same value.
     pub identical: u64,
-    /// The number of source samples whose timestamp is already stored with a different value.
+    /// The number of samples in the import source whose timestamp is already stored with a
+    /// different value.
     pub conflicting: u64,
-    /// The number of source samples that are not stored, but for which another scraper has stored a
-    /// sample within one scrape interval.
+    /// The number of samples in the import source that are not stored, but for which another
+    /// scraper has stored a sample within one scrape interval.
     pub covered: u64,
-    /// The number of source samples that are not stored and have no other scraper's sample in their
-    /// place.
+    /// The number of samples in the import source that are not stored and have no other scraper's
+    /// sample in their place.
     pub missing: u64,
-    /// The number of stored samples between the source's first and last sample that the source
-    /// lacks.
+    /// The number of stored samples that the import source lacks, between its first and last
+    /// sample.
     pub extra: u64,
-    /// The timestamp of the first source sample that is missing from storage.
+    /// The timestamp of the first sample in the import source that is missing from storage.
     pub first_missing: Option<i64>,
-    /// The timestamp of the first stored sample that did not come from the source: one that
-    /// conflicts with a source sample, takes its place, or is absent from the source.
+    /// The timestamp of the first stored sample that did not come from the import source: one that
+    /// conflicts with a sample of the source, takes its place, or is absent from the source.
     pub first_other: Option<i64>,
 }
 
@@ -76,8 +80,8 @@ fn median_interval(timestamps: &[i64]) -> Option<u64> {
 }
 
 impl<'a> Coverage<'a> {
-    /// Estimates the scrape interval of `timestamps`. An interval longer than the lookback is
-    /// accepted only if the interval of `source` is also that long.
+    /// Estimates the scrape interval of `timestamps`. An interval longer than the lookback delta is
+    /// accepted only if the import source's timestamps (`source`) are also that far apart.
     fn new(timestamps: &'a [i64], source: &[i64]) -> Self {
         let is_slow = |interval: &u64| *interval > LOOKBACK_MS.unsigned_abs();
         let interval = match median_interval(timestamps) {
@@ -92,7 +96,7 @@ impl<'a> Coverage<'a> {
 
     /// Returns the timestamp of a sample that is less than one scrape interval away from
     /// `timestamp`, if any.
-    fn find_covering_sample(&self, timestamp: i64) -> Option<i64> {
+    fn find_sample_within_scrape_interval(&self, timestamp: i64) -> Option<i64> {
         let next = self.timestamps.partition_point(|other| *other < timestamp);
         let mut neighbours = self.timestamps.iter().skip(next.saturating_sub(1)).take(2).copied();
         neighbours.find(|other| other.abs_diff(timestamp) < self.interval.max(1))
@@ -101,11 +105,14 @@ impl<'a> Coverage<'a> {
 
 /// Compares a series with the `stored` samples. Returns the positions of the missing samples
 /// instead of counting them.
-fn classify_samples(Series { range, data }: &Series, stored: &SeriesData) -> (Comparison, Vec<usize>) {
+fn classify_samples_against_stored(
+    Series { range, data }: &Series,
+    stored: &SeriesData,
+) -> (Comparison, Vec<usize>) {
     let mut result = Comparison::default();
     let mut absent = Vec::new();
     let mut others = Vec::new();
-    let stored_positions = positions_in_range(stored, *range);
+    let stored_positions = sample_positions_in_time_range(stored, *range);
     let mut next = stored_positions.start;
 
     for (position, timestamp) in data.timestamps.iter().enumerate() {
@@ -121,7 +128,7 @@ fn classify_samples(Series { range, data }: &Series, stored: &SeriesData) -> (Co
             absent.push(position);
             continue;
         }
-        if value_fingerprint(data, position) == value_fingerprint(stored, next)
+        if sample_value_fingerprint(data, position) == sample_value_fingerprint(stored, next)
             && start_timestamp_at(data, position) == start_timestamp_at(stored, next)
         {
             result.identical += 1;
@@ -135,7 +142,9 @@ fn classify_samples(Series { range, data }: &Series, stored: &SeriesData) -> (Co
 
     let coverage = Coverage::new(&others, &data.timestamps);
     absent.retain(|at| {
-        let Some(other) = coverage.find_covering_sample(data.timestamps[*at]) else { return true };
+        let Some(other) = coverage.find_sample_within_scrape_interval(data.timestamps[*at]) else {
+            return true;
+        };
         result.covered += 1;
         result.record_sample_from_other_sender(other);
         false
@@ -146,9 +155,9 @@ fn classify_samples(Series { range, data }: &Series, stored: &SeriesData) -> (Co
 /// Removes the samples from `series` that are already `stored`, conflict with a stored sample, or
 /// are covered by another scraper's samples. Returns the number of samples of each kind.
 pub fn remove_stored_samples(series: &mut Series, stored: &SeriesData) -> Comparison {
-    let (result, missing) = classify_samples(series, stored);
+    let (result, missing) = classify_samples_against_stored(series, stored);
     if missing.len() < series.data.timestamps.len() {
-        series.data = select_samples(&series.data, missing);
+        series.data = copy_samples_at_positions(&series.data, missing);
     }
     result
 }
@@ -156,13 +165,13 @@ pub fn remove_stored_samples(series: &mut Series, stored: &SeriesData) -> Compar
 /// Compares `series` with the `stored` samples, which must extend [`LOOKBACK_MS`] beyond its range.
 /// Storage drops a staleness marker if it already has a later sample within that distance, so such
 /// a marker counts as covered.
-pub fn compare_with_stored(series: &Series, stored: &SeriesData) -> Comparison {
-    let (mut result, absent) = classify_samples(series, stored);
+pub fn compare_with_stored_samples(series: &Series, stored: &SeriesData) -> Comparison {
+    let (mut result, absent) = classify_samples_against_stored(series, stored);
     for position in absent {
         let timestamp = series.data.timestamps[position];
         let following = stored.timestamps.get(stored.timestamps.partition_point(|other| *other <= timestamp));
         match following.filter(|next| **next <= timestamp.saturating_add(LOOKBACK_MS)) {
-            Some(next) if value_fingerprint(&series.data, position) == STALE_NAN_BITS => {
+            Some(next) if sample_value_fingerprint(&series.data, position) == STALE_NAN_BITS => {
                 result.covered += 1;
                 result.record_sample_from_other_sender(*next);
             }

@@ -6,7 +6,7 @@
 use model::histogram::ResetHint;
 use model::seam::SeriesData;
 
-use super::{histogram_at, is_stale_at};
+use super::{histogram_at_sample_position, is_stale_at};
 
 const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 
@@ -16,7 +16,7 @@ pub type CounterSample = (i64, f64);
 /// Returns the counter sample at `position`, or `None` if it is a staleness marker or the series is
 /// not a counter.
 fn counter_sample_at(data: &SeriesData, position: usize) -> Option<CounterSample> {
-    let value = match histogram_at(data, position) {
+    let value = match histogram_at_sample_position(data, position) {
         _ if is_stale_at(data, position) => None,
         Some(histogram) => (histogram.reset_hint != ResetHint::Gauge).then_some(histogram.count),
         None => has_counter_name(data).then_some(data.values[position]),
@@ -64,35 +64,37 @@ impl<'a> ResetGuard<'a> {
             has_mismatch: false,
         };
         guard.has_mismatch =
-            counter_samples(other).into_iter().any(|sample| guard.causes_false_reset(sample));
+            counter_samples(other).into_iter().any(|sample| guard.causes_false_counter_reset(sample));
         guard
     }
 
     /// Returns whether the non-preferred replica's sample at `position` can be added without
     /// risking a false counter reset. `interval` is the scrape interval in milliseconds.
-    pub(super) fn accepts_sample(&self, position: usize, interval: u64) -> bool {
+    pub(super) fn can_insert_without_false_reset(&self, position: usize, interval: u64) -> bool {
         let Some(sample) = counter_sample_at(self.other, position).filter(|_| self.has_mismatch) else {
             return true;
         };
-        match self.surrounding_preferred_samples(sample.0) {
+        match self.preferred_replica_samples_around(sample.0) {
             // The preferred replica's next sample on the other side may be just outside the range
             // that was read and cannot be compared, so accept only samples far from the known
             // neighbour.
             [Some(neighbour), None] | [None, Some(neighbour)] => {
                 neighbour.0.abs_diff(sample.0) > interval.saturating_mul(2)
             }
-            _ => !self.causes_false_reset(sample),
+            _ => !self.causes_false_counter_reset(sample),
         }
     }
 
-    fn surrounding_preferred_samples(&self, timestamp: i64) -> [Option<CounterSample>; 2] {
+    fn preferred_replica_samples_around(&self, timestamp: i64) -> [Option<CounterSample>; 2] {
         let next = self.preferred.partition_point(|sample| sample.0 < timestamp);
         [self.preferred[..next].last().copied(), self.preferred.get(next).copied()]
     }
 
     /// Returns whether adding the sample would cause a counter reset that neither replica has.
-    fn causes_false_reset(&self, (timestamp, value): CounterSample) -> bool {
-        let [Some(before), Some(after)] = self.surrounding_preferred_samples(timestamp) else { return false };
+    fn causes_false_counter_reset(&self, (timestamp, value): CounterSample) -> bool {
+        let [Some(before), Some(after)] = self.preferred_replica_samples_around(timestamp) else {
+            return false;
+        };
         before.1 <= after.1
             && (value < before.1 || value > after.1)
             && !self.other_replica_resets.iter().any(|(from, until)| *from < after.0 && *until > before.0)

@@ -124,7 +124,11 @@ impl<'de> DeserializeSeed<'de> for ValueVisitor<'_> {
 
 impl ValueVisitor<'_> {
     /// Writes a JSON object as a nested message with `fields`, then fills in its length.
-    fn write_message<'de, A: MapAccess<'de>>(self, fields: &'static [Field], map: A) -> Result<(), A::Error> {
+    fn write_nested_protobuf_message<'de, A: MapAccess<'de>>(
+        self,
+        fields: &'static [Field],
+        map: A,
+    ) -> Result<(), A::Error> {
         write_protobuf_tag(self.out, self.field.number, 2);
         let start = self.out.len();
         self.out.extend_from_slice(&[0; LENGTH_BYTES]);
@@ -272,7 +276,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
         match self.field.kind {
-            Kind::Message(fields) if !self.repeated => self.write_message(fields, map),
+            Kind::Message(fields) if !self.repeated => self.write_nested_protobuf_message(fields, map),
             _ => Err(self.unexpected_value_error("an object")),
         }
     }

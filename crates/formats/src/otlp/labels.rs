@@ -35,7 +35,7 @@ impl<'a> Resource<'a> {
         });
         let mut promoted = Vec::new();
         for (name, value) in &attributes.list {
-            if settings.promote.includes_attribute(name) {
+            if settings.promote.is_attribute_promoted(name) {
                 promoted.push((translate_label_name(name, settings)?, value.clone()));
             }
         }
@@ -56,7 +56,7 @@ impl<'a> Resource<'a> {
 
         let mut set = LabelSet::new();
         let is_kept = |name: &str| settings.keep_identifying || !is_identifying(name);
-        add_attributes(&mut set, &attributes.list, settings, is_kept)?;
+        add_attributes_as_labels(&mut set, &attributes.list, settings, is_kept)?;
         self.add_job_and_instance(&mut set);
         Ok((set.contains_key("job") || set.contains_key("instance")).then_some(set))
     }
@@ -106,7 +106,7 @@ pub(super) fn build_point_labels<'a>(
     settings: &Settings,
 ) -> Result<LabelSet<'a>, String> {
     let mut set = LabelSet::new();
-    add_attributes(&mut set, &attributes.list, settings, |name| name != METRIC_NAME)?;
+    add_attributes_as_labels(&mut set, &attributes.list, settings, |name| name != METRIC_NAME)?;
 
     for (name, value) in &resource.promoted {
         if set.get(name).is_none_or(|existing| existing.is_empty()) {
@@ -123,7 +123,7 @@ pub(super) fn build_point_labels<'a>(
 
 /// Adds the `attributes` that pass the filter `is_wanted`. Values of attributes that translate to
 /// the same label name are joined with `;`, ordered by their original names.
-fn add_attributes<'a>(
+fn add_attributes_as_labels<'a>(
     set: &mut LabelSet<'a>,
     attributes: &[Attribute<'a>],
     settings: &Settings,

@@ -115,7 +115,7 @@ pub(super) fn translate_metric_name(
         return Err("metric without a name".into());
     }
     if !strategy.escapes_names() {
-        let adds_suffixes = strategy.adds_suffixes();
+        let adds_suffixes = strategy.adds_unit_and_type_suffixes();
         return Ok(if adds_suffixes {
             add_unit_and_type_suffixes(name, unit, kind)
         } else {
@@ -123,8 +123,8 @@ pub(super) fn translate_metric_name(
         });
     }
 
-    let mut out = if strategy.adds_suffixes() {
-        escape_and_add_suffixes(name, unit, kind)
+    let mut out = if strategy.adds_unit_and_type_suffixes() {
+        escape_metric_name_and_add_suffixes(name, unit, kind)
     } else {
         let parts = name.split(|c| !is_name_char(c) && c != '_').filter(|part| !part.is_empty());
         parts.collect::<Vec<_>>().join("_")
@@ -141,7 +141,7 @@ pub(super) fn translate_metric_name(
 
 /// Builds the escaped name with unit and type suffixes. It splits the name into tokens, so that no
 /// suffix appears twice.
-fn escape_and_add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
+fn escape_metric_name_and_add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
     let mut tokens: Vec<&str> = name.split(|c| !is_name_char(c)).filter(|part| !part.is_empty()).collect();
 
     let (main, per) = unit_suffixes(unit);

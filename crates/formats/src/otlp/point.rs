@@ -100,7 +100,7 @@ impl<'a> Point<'a> {
 
     /// Returns whether this is a number point with neither a value nor the `NO_RECORDED_VALUE`
     /// flag, which is invalid.
-    pub(super) fn lacks_value(&self, point_type: PointType) -> bool {
+    pub(super) fn is_number_point_without_value(&self, point_type: PointType) -> bool {
         point_type == PointType::Number && self.value.is_none() && !self.has_no_recorded_value_flag()
     }
 
@@ -127,16 +127,18 @@ impl<'a> Point<'a> {
         while !wire.is_at_end() {
             let (field, kind) = wire.read_tag()?;
             match point_type {
-                PointType::Number => self.read_number_field(field, kind, &mut wire)?,
-                PointType::Histogram => self.read_histogram_field(field, kind, &mut wire)?,
-                PointType::Exponential => self.read_exponential_field(field, kind, &mut wire)?,
-                PointType::Summary => self.read_summary_field(field, kind, &mut wire)?,
+                PointType::Number => self.read_number_point_field(field, kind, &mut wire)?,
+                PointType::Histogram => self.read_histogram_point_field(field, kind, &mut wire)?,
+                PointType::Exponential => {
+                    self.read_exponential_histogram_point_field(field, kind, &mut wire)?
+                }
+                PointType::Summary => self.read_summary_point_field(field, kind, &mut wire)?,
             }
         }
         Ok(())
     }
 
-    fn read_number_field(
+    fn read_number_point_field(
         &mut self,
         field: u32,
         kind: Kind,
@@ -155,7 +157,7 @@ impl<'a> Point<'a> {
         Ok(())
     }
 
-    fn read_histogram_field(
+    fn read_histogram_point_field(
         &mut self,
         field: u32,
         kind: Kind,
@@ -166,17 +168,23 @@ impl<'a> Point<'a> {
             3 => self.time_nanos = read_fixed64(wire, kind)?,
             4 => self.count = read_fixed64(wire, kind)?,
             5 => self.sum = Some(f64::from_bits(read_fixed64(wire, kind)?)),
-            6 => wire.read_fixed64s(kind, |count| push_bounded(&mut self.counts, count))?,
-            7 => wire.read_fixed64s(kind, |bits| push_bounded(&mut self.bounds, f64::from_bits(bits)))?,
+            6 => wire.read_fixed64s(kind, |count| push_unless_over_length_limit(&mut self.counts, count))?,
+            7 => wire.read_fixed64s(kind, |bits| {
+                push_unless_over_length_limit(&mut self.bounds, f64::from_bits(bits))
+            })?,
             8 => self.add_exemplar(wire, kind)?,
             9 => self.add_attribute(wire, kind)?,
             10 => self.flags = read_varint(wire, kind)?,
             _ => wire.skip_value(kind)?,
         }
-        crate::check_limit("buckets of a data point", self.counts.len().max(self.bounds.len()), MAX_LIST_LEN)
+        crate::fail_if_over_decode_limit(
+            "buckets of a data point",
+            self.counts.len().max(self.bounds.len()),
+            MAX_LIST_LEN,
+        )
     }
 
-    fn read_exponential_field(
+    fn read_exponential_histogram_point_field(
         &mut self,
         field: u32,
         kind: Kind,
@@ -200,7 +208,7 @@ impl<'a> Point<'a> {
         Ok(())
     }
 
-    fn read_summary_field(
+    fn read_summary_point_field(
         &mut self,
         field: u32,
         kind: Kind,
@@ -211,43 +219,44 @@ impl<'a> Point<'a> {
             3 => self.time_nanos = read_fixed64(wire, kind)?,
             4 => self.count = read_fixed64(wire, kind)?,
             5 => self.sum = Some(f64::from_bits(read_fixed64(wire, kind)?)),
-            6 => self.quantiles.push(decode_quantile(read_message(wire, kind, "quantile")?)?),
+            6 => self.quantiles.push(decode_quantile(read_nested_protobuf_message(wire, kind, "quantile")?)?),
             7 => self.add_attribute(wire, kind)?,
             8 => self.flags = read_varint(wire, kind)?,
             _ => wire.skip_value(kind)?,
         }
-        crate::check_limit("quantiles of a data point", self.quantiles.len(), MAX_LIST_LEN)
+        crate::fail_if_over_decode_limit("quantiles of a data point", self.quantiles.len(), MAX_LIST_LEN)
     }
 
     fn add_attribute(&mut self, wire: &mut WireReader<'a>, kind: Kind) -> Result<(), DecodeError> {
-        let message = read_message(wire, kind, "attribute")?;
+        let message = read_nested_protobuf_message(wire, kind, "attribute")?;
         self.attributes.read_attribute(message)
     }
 
     fn add_exemplar(&mut self, wire: &mut WireReader<'a>, kind: Kind) -> Result<(), DecodeError> {
-        let message = read_message(wire, kind, "exemplar")?;
+        let message = read_nested_protobuf_message(wire, kind, "exemplar")?;
         self.exemplars.push(decode_exemplar(message)?);
-        crate::check_limit("exemplars of a data point", self.exemplars.len(), MAX_LIST_LEN)
+        crate::fail_if_over_decode_limit("exemplars of a data point", self.exemplars.len(), MAX_LIST_LEN)
     }
 }
 
 impl BucketRange {
     fn read_buckets(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
-        let mut message = read_message(wire, kind, "buckets")?;
+        let mut message = read_nested_protobuf_message(wire, kind, "buckets")?;
         while !message.is_at_end() {
             match message.read_tag()? {
                 (1, kind) => self.offset = read_sint32(&mut message, kind)?,
-                (2, kind) => message.read_varints(kind, |count| push_bounded(&mut self.counts, count))?,
+                (2, kind) => message
+                    .read_varints(kind, |count| push_unless_over_length_limit(&mut self.counts, count))?,
                 (_, kind) => message.skip_value(kind)?,
             }
         }
-        crate::check_limit("buckets of a data point", self.counts.len(), MAX_LIST_LEN)
+        crate::fail_if_over_decode_limit("buckets of a data point", self.counts.len(), MAX_LIST_LEN)
     }
 }
 
 /// Appends `value` unless `list` is already longer than `MAX_LIST_LEN`. The caller checks that
 /// limit afterwards.
-fn push_bounded<T>(list: &mut Vec<T>, value: T) {
+fn push_unless_over_length_limit<T>(list: &mut Vec<T>, value: T) {
     if list.len() <= MAX_LIST_LEN {
         list.push(value);
     }
@@ -268,7 +277,7 @@ fn read_sint32(wire: &mut WireReader<'_>, kind: Kind) -> Result<i64, DecodeError
     read_varint(wire, kind).map(|value| i64::from(decode_zigzag(value) as i32))
 }
 
-fn read_message<'a>(
+fn read_nested_protobuf_message<'a>(
     wire: &mut WireReader<'a>,
     kind: Kind,
     path: &'static str,
@@ -310,7 +319,11 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<PointExemplar, DecodeErro
                 let range = wire.read_byte_range()?;
                 *(if field == 4 { &mut span_id } else { &mut trace_id }) = &wire.buf[range];
             }
-            (7, kind) => attributes.read_attribute(read_message(&mut wire, kind, "exemplar attribute")?)?,
+            (7, kind) => attributes.read_attribute(read_nested_protobuf_message(
+                &mut wire,
+                kind,
+                "exemplar attribute",
+            )?)?,
             (_, kind) => wire.skip_value(kind)?,
         }
     }

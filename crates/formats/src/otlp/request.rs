@@ -1,5 +1,6 @@
-//! Walks the resources, scopes, metrics and points of a request by offset. A message is read twice
-//! if one of its fields is needed to process fields that may precede it.
+//! Walks the resources, scopes, metrics and data points of an OTLP request by byte offset. A
+//! protobuf message is read twice if one of its fields is needed to process fields that may precede
+//! it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -275,7 +276,7 @@ impl<'a> Translator<'a> {
             match reader.read_tag()? {
                 (1, Kind::Bytes) => {
                     let message = reader.read_message("data point")?;
-                    has_stored_points |= self.translate_point(message, &metric)?;
+                    has_stored_points |= self.translate_otlp_data_point(message, &metric)?;
                 }
                 (1, _) => return Err(reader.error_at_position("wrong wire type for the field")),
                 (_, kind) => reader.skip_value(kind)?,
@@ -289,7 +290,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Decodes a data point and adds it to the output. Returns `false` if the point was rejected.
-    fn translate_point(
+    fn translate_otlp_data_point(
         &mut self,
         wire: WireReader<'a>,
         metric: &Metric<'a, '_>,
@@ -306,7 +307,7 @@ impl<'a> Translator<'a> {
             if metric.delta_mode == Some(DeltaMode::Accumulate) {
                 return self.add_delta_to_batch(&mut point, wire, metric);
             }
-            self.add_point_to_batch(&mut point, metric)
+            self.add_data_point_to_batch(&mut point, metric)
         });
         self.point = point;
 
@@ -314,25 +315,28 @@ impl<'a> Translator<'a> {
             Ok(()) => Ok(true),
             Err(reason) => {
                 self.out.rejected += 1;
-                let kind = match (metric.is_temporality_accepted, self.point.lacks_value(metric.point_type)) {
+                let kind = match (
+                    metric.is_temporality_accepted,
+                    self.point.is_number_point_without_value(metric.point_type),
+                ) {
                     (false, _) => "temporality",
                     (true, true) => "no_value",
                     (true, false) => "invalid_point",
                 };
-                self.record_dropped_item(kind, reason);
+                self.record_dropped_otlp_data(kind, reason);
                 Ok(false)
             }
         }
     }
 
-    fn record_dropped_item(&mut self, category: &'static str, reason: String) {
+    fn record_dropped_otlp_data(&mut self, category: &'static str, reason: String) {
         self.out.skipped.entry(category).or_insert_with(|| (0, reason.clone())).0 += 1;
         if self.out.reasons.len() < MAX_ERROR_MESSAGES && !self.out.reasons.contains(&reason) {
             self.out.reasons.push(reason);
         }
     }
 
-    /// Adds a delta point to the batch of deltas, as [`Self::add_point_to_batch`] does for other
+    /// Adds a delta point to the batch of deltas, as [`Self::add_data_point_to_batch`] does for other
     /// points. `wire` is the encoded point; its hash identifies the delta, because a retry sends
     /// the same bytes.
     fn add_delta_to_batch(
@@ -360,7 +364,7 @@ impl<'a> Translator<'a> {
 
         let previous_lens = (self.out.deltas.starts.len(), self.out.deltas.histogram_starts.len());
         std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
-        let outcome = self.add_point_to_batch(point, metric);
+        let outcome = self.add_data_point_to_batch(point, metric);
         std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
 
         // Include the occurrence count in the delta's hash: identical points within one request, as
@@ -377,9 +381,9 @@ impl<'a> Translator<'a> {
         outcome
     }
 
-    /// Adds a point to the batch, or rejects the whole point and returns the reason as the inner
-    /// error.
-    fn add_point_to_batch(
+    /// Adds an OTLP data point to the write batch, or rejects the whole point and returns the
+    /// reason as the inner error.
+    fn add_data_point_to_batch(
         &mut self,
         point: &mut Point<'a>,
         metric: &Metric<'a, '_>,
@@ -392,7 +396,7 @@ impl<'a> Translator<'a> {
 
         let with_metric_name =
             |reason: String| format!("metric {:?}: {reason}", truncate_for_message(metric.original_name));
-        if point.lacks_value(metric.point_type) {
+        if point.is_number_point_without_value(metric.point_type) {
             return Ok(Err(with_metric_name(
                 "a data point has no value (JSON null stands for NaN or an infinity)".into(),
             )));
@@ -404,7 +408,7 @@ impl<'a> Translator<'a> {
         };
         // Charge the labels to the size limit now. This bounds the work spent on points that
         // inherit many labels from their resource and are then rejected.
-        self.size.add_bytes(4 * labels.len())?;
+        self.size.count_decoded_bytes(4 * labels.len())?;
         if let Some((kind, unit)) = &metric.type_and_unit {
             if *kind != MetricKind::Unknown {
                 labels.insert(TYPE_LABEL.into(), kind.as_str().into());
@@ -427,7 +431,7 @@ impl<'a> Translator<'a> {
                     exemplars,
                 )?;
             }
-            PointType::Summary => self.add_summary(point, &labels, name)?,
+            PointType::Summary => self.add_summary_metric_series(point, &labels, name)?,
             _ if point.counts.iter().try_fold(0u64, |sum, count| sum.checked_add(*count)).is_none() => {
                 return Ok(Err(with_metric_name("bucket counts overflow".into())));
             }
@@ -474,7 +478,7 @@ impl<'a> Translator<'a> {
                         "has no value or no label set"
                     };
                     let name = truncate_for_message(metric.original_name);
-                    self.record_dropped_item(
+                    self.record_dropped_otlp_data(
                         "invalid_exemplar",
                         format!("metric {name:?}: an exemplar {reason}"),
                     );
@@ -552,8 +556,9 @@ impl<'a> Translator<'a> {
         batch.exemplars.extend(exemplars);
         series.exemplars = first..batch.exemplars.len() as u32;
         batch.series.push(series);
-        self.size
-            .add_bytes(DecodedSize::SERIES_BYTES + DecodedSize::SAMPLE_BYTES + batch.buffer.len() - start)
+        self.size.count_decoded_bytes(
+            DecodedSize::SERIES_BYTES + DecodedSize::SAMPLE_BYTES + batch.buffer.len() - start,
+        )
     }
 
     fn add_classic_histogram(
@@ -602,7 +607,7 @@ impl<'a> Translator<'a> {
         self.add_float_series(point, labels, &bucket_name, Some(("le", "+Inf")), count, inf_exemplars)
     }
 
-    fn add_summary(
+    fn add_summary_metric_series(
         &mut self,
         point: &Point<'_>,
         labels: &LabelSet<'_>,
@@ -644,7 +649,7 @@ impl<'a> Translator<'a> {
         let key =
             [family.as_bytes(), &[0xff, *kind as u8], help.as_bytes(), &[0xff], unit.as_bytes()].concat();
         if self.seen_metadata_hashes.insert(xxh3_128(&key)) {
-            self.size.add_metadata(&metadata)?;
+            self.size.count_metadata_bytes(&metadata)?;
             self.out.batch.metadata.push(metadata);
         }
         Ok(())
@@ -662,7 +667,7 @@ impl<'a> Translator<'a> {
             Ok(Some(labels)) => labels,
             Ok(None) => return Ok(()),
             Err(reason) => {
-                self.record_dropped_item("invalid_target_info", format!("{TARGET_INFO}: {reason}"));
+                self.record_dropped_otlp_data("invalid_target_info", format!("{TARGET_INFO}: {reason}"));
                 return Ok(());
             }
         };

@@ -48,7 +48,7 @@ fn format_batch(batch: &WriteBatch) -> Vec<String> {
     let mut lines = Vec::new();
     for series in &batch.series {
         let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
-        let labels = format_labels(&Labels::from_canonical(region).expect("labels are canonical"));
+        let labels = format_labels(&Labels::from_canonical_bytes(region).expect("labels are canonical"));
         let exemplars = format_exemplars(
             &batch.exemplars[series.exemplars.start as usize..series.exemplars.end as usize],
         );

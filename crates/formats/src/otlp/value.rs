@@ -19,7 +19,7 @@ const MAX_JSON_BYTES: usize = 4 << 20;
 /// its text.
 const ENTRY_COST: usize = 64;
 
-/// An attribute's original name and its value as a string.
+/// An OTLP attribute's original name and its value as a string.
 pub(super) type Attribute<'a> = (&'a str, Cow<'a, str>);
 
 /// A list of decoded attributes (`KeyValue`) with bounded size.
@@ -56,7 +56,7 @@ impl<'a> Attributes<'a> {
             Some(value) => self.decode_value_as_string(value)?,
         };
         self.list.push((key, text));
-        crate::check_limit("attributes of one list", self.list.len(), MAX_ATTRIBUTES)
+        crate::fail_if_over_decode_limit("attributes of one list", self.list.len(), MAX_ATTRIBUTES)
     }
 
     fn decode_value_as_string(&mut self, wire: WireReader<'a>) -> Result<Cow<'a, str>, DecodeError> {

@@ -155,7 +155,11 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Option<ParsedExemplar>, D
             (1, kind) => {
                 let (name, text) = decode_label(read_message(&mut wire, kind, "exemplar label")?)?;
                 length += name.len() + text.len();
-                crate::check_limit("bytes of an exemplar's labels", length, MAX_EXEMPLAR_LABEL_BYTES)?;
+                crate::fail_if_over_decode_limit(
+                    "bytes of an exemplar's labels",
+                    length,
+                    MAX_EXEMPLAR_LABEL_BYTES,
+                )?;
                 labels.push((name, text));
             }
             (2, kind) => value = read_double(&mut wire, kind)?,
@@ -445,7 +449,11 @@ fn decode_summary(mut wire: WireReader<'_>) -> Result<Summary, DecodeError> {
                     }
                 }
                 out.quantiles.push((quantile, value));
-                crate::check_limit("quantiles of a summary", out.quantiles.len(), MAX_LIST_LEN)?;
+                crate::fail_if_over_decode_limit(
+                    "quantiles of a summary",
+                    out.quantiles.len(),
+                    MAX_LIST_LEN,
+                )?;
             }
             (4, kind) => out.start = read_timestamp(&mut wire, kind)?,
             (_, kind) => wire.skip_value(kind)?,
@@ -463,7 +471,7 @@ fn decode_histogram(mut wire: WireReader<'_>) -> Result<RawHistogram<'_>, Decode
             2 => out.sum = read_double(&mut wire, kind)?,
             3 => {
                 out.buckets.push(decode_bucket(read_message(&mut wire, kind, "bucket")?)?);
-                crate::check_limit("buckets of a histogram", out.buckets.len(), MAX_LIST_LEN)?;
+                crate::fail_if_over_decode_limit("buckets of a histogram", out.buckets.len(), MAX_LIST_LEN)?;
             }
             4 => out.count_float = read_double(&mut wire, kind)?,
             5 => out.schema = decode_zigzag(read_varint(&mut wire, kind)?),
@@ -479,7 +487,11 @@ fn decode_histogram(mut wire: WireReader<'_>) -> Result<RawHistogram<'_>, Decode
             15 => out.start = read_timestamp(&mut wire, kind)?,
             16 => {
                 out.exemplars.push(read_message(&mut wire, kind, "exemplar")?);
-                crate::check_limit("exemplars of a histogram", out.exemplars.len(), MAX_LIST_LEN)?;
+                crate::fail_if_over_decode_limit(
+                    "exemplars of a histogram",
+                    out.exemplars.len(),
+                    MAX_LIST_LEN,
+                )?;
             }
             _ => wire.skip_value(kind)?,
         }
@@ -523,7 +535,7 @@ impl NativeBuckets {
         }
 
         self.spans.push(span);
-        crate::check_limit("spans of a histogram", self.spans.len(), MAX_LIST_LEN)
+        crate::fail_if_over_decode_limit("spans of a histogram", self.spans.len(), MAX_LIST_LEN)
     }
 
     fn read_bucket_deltas(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
@@ -533,7 +545,7 @@ impl NativeBuckets {
                 self.integers.push(self.last_count as f64);
             }
         })?;
-        crate::check_limit("buckets of a histogram", self.integers.len(), MAX_LIST_LEN)
+        crate::fail_if_over_decode_limit("buckets of a histogram", self.integers.len(), MAX_LIST_LEN)
     }
 
     fn read_float_counts(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
@@ -542,6 +554,6 @@ impl NativeBuckets {
                 self.floats.push(f64::from_bits(bits));
             }
         })?;
-        crate::check_limit("buckets of a histogram", self.floats.len(), MAX_LIST_LEN)
+        crate::fail_if_over_decode_limit("buckets of a histogram", self.floats.len(), MAX_LIST_LEN)
     }
 }

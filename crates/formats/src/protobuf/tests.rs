@@ -11,53 +11,57 @@ fn encode_varint(value: u64) -> Vec<u8> {
     out
 }
 
-fn string_field(field: u32, text: &str) -> Vec<u8> {
-    message_field(field, text.as_bytes())
+fn encode_string_field(field: u32, text: &str) -> Vec<u8> {
+    encode_message_field(field, text.as_bytes())
 }
 
-fn message_field(field: u32, bytes: &[u8]) -> Vec<u8> {
+fn encode_message_field(field: u32, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes_field(&mut out, field, bytes);
     out
 }
 
-fn varint_field(field: u32, value: u64) -> Vec<u8> {
+fn encode_varint_field(field: u32, value: u64) -> Vec<u8> {
     [encode_varint(u64::from(field) << 3), encode_varint(value)].concat()
 }
 
-fn zigzag_field(field: u32, value: i64) -> Vec<u8> {
-    varint_field(field, (value << 1 ^ value >> 63) as u64)
+fn encode_zigzag_field(field: u32, value: i64) -> Vec<u8> {
+    encode_varint_field(field, (value << 1 ^ value >> 63) as u64)
 }
 
-fn double_field(field: u32, value: f64) -> Vec<u8> {
+fn encode_double_field(field: u32, value: f64) -> Vec<u8> {
     [encode_varint(u64::from(field) << 3 | 1), value.to_le_bytes().to_vec()].concat()
 }
 
-fn label_field(field: u32, name: &str, value: &str) -> Vec<u8> {
-    message_field(field, &[string_field(1, name), string_field(2, value)].concat())
+fn encode_label_pair_field(field: u32, name: &str, value: &str) -> Vec<u8> {
+    encode_message_field(field, &[encode_string_field(1, name), encode_string_field(2, value)].concat())
 }
 
-fn encode_family(name: &str, kind: u64, metrics: &[Vec<u8>]) -> Vec<u8> {
-    let metrics: Vec<u8> = metrics.iter().flat_map(|metric| message_field(4, metric)).collect();
+fn encode_metric_family(name: &str, kind: u64, metrics: &[Vec<u8>]) -> Vec<u8> {
+    let metrics: Vec<u8> = metrics.iter().flat_map(|metric| encode_message_field(4, metric)).collect();
     let family = [
-        string_field(1, name),
-        string_field(2, "Help."),
-        varint_field(3, kind),
+        encode_string_field(1, name),
+        encode_string_field(2, "Help."),
+        encode_varint_field(3, kind),
         metrics,
-        string_field(5, "s"),
+        encode_string_field(5, "s"),
     ]
     .concat();
     [encode_varint(family.len() as u64), family].concat()
 }
 
-fn span_field(field: u32, offset: i64, length: u64) -> Vec<u8> {
-    message_field(field, &[zigzag_field(1, offset), varint_field(2, length)].concat())
+fn encode_bucket_span_field(field: u32, offset: i64, length: u64) -> Vec<u8> {
+    encode_message_field(field, &[encode_zigzag_field(1, offset), encode_varint_field(2, length)].concat())
 }
 
-fn exemplar_field(field: u32, value: f64, seconds: Option<u64>) -> Vec<u8> {
-    let time = seconds
-        .map_or(Vec::new(), |s| message_field(3, &[varint_field(1, s), varint_field(2, 5_000_000)].concat()));
-    message_field(field, &[label_field(1, "id", "x"), double_field(2, value), time].concat())
+fn encode_exemplar_field(field: u32, value: f64, seconds: Option<u64>) -> Vec<u8> {
+    let time = seconds.map_or(Vec::new(), |s| {
+        encode_message_field(3, &[encode_varint_field(1, s), encode_varint_field(2, 5_000_000)].concat())
+    });
+    encode_message_field(
+        field,
+        &[encode_label_pair_field(1, "id", "x"), encode_double_field(2, value), time].concat(),
+    )
 }
 
 fn parse_to_lines(body: &[u8], histograms: HistogramOptions) -> Vec<String> {
@@ -111,43 +115,55 @@ const NATIVE: HistogramOptions = HistogramOptions { native: true, keep_classic: 
 
 #[test]
 fn counters_gauges_and_summaries_are_parsed() {
-    let created = message_field(3, &[varint_field(1, 1000), varint_field(2, 250_000_000)].concat());
+    let created = encode_message_field(
+        3,
+        &[encode_varint_field(1, 1000), encode_varint_field(2, 250_000_000)].concat(),
+    );
     let body = [
-        encode_family(
+        encode_metric_family(
             "c_total",
             0,
             &[
                 [
-                    label_field(1, "a", "b\"\n"),
-                    message_field(3, &[double_field(1, 5.0), exemplar_field(2, 2.0, None), created].concat()),
+                    encode_label_pair_field(1, "a", "b\"\n"),
+                    encode_message_field(
+                        3,
+                        &[encode_double_field(1, 5.0), encode_exemplar_field(2, 2.0, None), created].concat(),
+                    ),
                 ]
                 .concat(),
                 [
-                    label_field(1, "a.b", "c"),
-                    message_field(3, &[double_field(1, f64::NAN), exemplar_field(2, 1.0, Some(7))].concat()),
-                    varint_field(6, 99),
+                    encode_label_pair_field(1, "a.b", "c"),
+                    encode_message_field(
+                        3,
+                        &[encode_double_field(1, f64::NAN), encode_exemplar_field(2, 1.0, Some(7))].concat(),
+                    ),
+                    encode_varint_field(6, 99),
                 ]
                 .concat(),
             ],
         ),
-        encode_family("temp.c", 1, &[message_field(2, &double_field(1, -1.5))]),
-        encode_family("u", 3, &[message_field(5, &double_field(1, 3.0)), Vec::new()]),
-        encode_family("empty", 1, &[]),
-        encode_family(
+        encode_metric_family("temp.c", 1, &[encode_message_field(2, &encode_double_field(1, -1.5))]),
+        encode_metric_family("u", 3, &[encode_message_field(5, &encode_double_field(1, 3.0)), Vec::new()]),
+        encode_metric_family("empty", 1, &[]),
+        encode_metric_family(
             "s",
             2,
             &[
-                message_field(
+                encode_message_field(
                     4,
                     &[
-                        varint_field(1, 3),
-                        double_field(2, 6.0),
-                        message_field(3, &[double_field(1, 0.5), double_field(2, 2.0)].concat()),
-                        message_field(4, &varint_field(1, 2)),
+                        encode_varint_field(1, 3),
+                        encode_double_field(2, 6.0),
+                        encode_message_field(
+                            3,
+                            &[encode_double_field(1, 0.5), encode_double_field(2, 2.0)].concat(),
+                        ),
+                        encode_message_field(4, &encode_varint_field(1, 2)),
                     ]
                     .concat(),
                 ),
-                message_field(4, &varint_field(1, 1)),
+                encode_message_field(4, &encode_varint_field(1, 1)),
             ],
         ),
     ]
@@ -175,32 +191,35 @@ fn counters_gauges_and_summaries_are_parsed() {
 /// Encodes a histogram that has both classic and native buckets.
 fn classic_and_native_histogram() -> Vec<u8> {
     let bucket = |bound: f64, count: u64, extra_fields: Vec<u8>| {
-        message_field(3, &[varint_field(1, count), double_field(2, bound), extra_fields].concat())
+        encode_message_field(
+            3,
+            &[encode_varint_field(1, count), encode_double_field(2, bound), extra_fields].concat(),
+        )
     };
     let histogram = [
-        varint_field(1, 9),
-        double_field(2, 4.5),
-        bucket(0.5, 2, exemplar_field(3, 0.25, Some(3))),
-        bucket(1.0, 6, exemplar_field(3, 0.75, None)),
-        zigzag_field(5, 1),
-        double_field(6, 0.001),
-        varint_field(7, 1),
-        span_field(12, -1, 2),
-        span_field(12, 4, 1),
-        zigzag_field(13, 2),
-        zigzag_field(13, 1),
-        message_field(13, &encode_varint(1)),
-        span_field(9, 0, 1),
-        zigzag_field(10, 2),
-        message_field(15, &varint_field(1, 1)),
+        encode_varint_field(1, 9),
+        encode_double_field(2, 4.5),
+        bucket(0.5, 2, encode_exemplar_field(3, 0.25, Some(3))),
+        bucket(1.0, 6, encode_exemplar_field(3, 0.75, None)),
+        encode_zigzag_field(5, 1),
+        encode_double_field(6, 0.001),
+        encode_varint_field(7, 1),
+        encode_bucket_span_field(12, -1, 2),
+        encode_bucket_span_field(12, 4, 1),
+        encode_zigzag_field(13, 2),
+        encode_zigzag_field(13, 1),
+        encode_message_field(13, &encode_varint(1)),
+        encode_bucket_span_field(9, 0, 1),
+        encode_zigzag_field(10, 2),
+        encode_message_field(15, &encode_varint_field(1, 1)),
     ]
     .concat();
-    message_field(7, &histogram)
+    encode_message_field(7, &histogram)
 }
 
 #[test]
-fn histogram_options_select_the_emitted_forms() {
-    let body = encode_family("h", 4, &[classic_and_native_histogram()]);
+fn options_select_classic_native_or_custom_bucket_histograms() {
+    let body = encode_metric_family("h", 4, &[classic_and_native_histogram()]);
     let native = "h int Unknown schema=1 count=9 sum=4.5 zero=1/0.001 [0:2] [-1:2 0:3 5:2] [] start=1000 #{\"id\": \"x\"} 0.25 Some(3005)";
     let classic = [
         "h_count 9 start=1000",
@@ -228,46 +247,51 @@ fn histogram_options_select_the_emitted_forms() {
 #[test]
 fn float_and_gauge_histograms_are_parsed() {
     let float = [
-        double_field(4, 2.5),
-        double_field(8, 0.5),
-        zigzag_field(5, 0),
-        span_field(12, 1, 1),
-        double_field(14, 2.0),
+        encode_double_field(4, 2.5),
+        encode_double_field(8, 0.5),
+        encode_zigzag_field(5, 0),
+        encode_bucket_span_field(12, 1, 1),
+        encode_double_field(14, 2.0),
     ]
     .concat();
-    let body = encode_family("g", 5, &[message_field(7, &float)]);
+    let body = encode_metric_family("g", 5, &[encode_message_field(7, &float)]);
     assert_eq!(
         parse_to_lines(&body, NATIVE),
         ["g gaugehistogram Help. s", "g float Gauge schema=0 count=2.5 sum=0 zero=0.5/0 [] [1:2] []"]
     );
 
     // A histogram whose counts are all 0 is a float histogram if the float fields hold them.
-    let zeros =
-        [zigzag_field(5, 0), span_field(12, 1, 2), double_field(14, 0.0), double_field(14, 0.0)].concat();
+    let zeros = [
+        encode_zigzag_field(5, 0),
+        encode_bucket_span_field(12, 1, 2),
+        encode_double_field(14, 0.0),
+        encode_double_field(14, 0.0),
+    ]
+    .concat();
     assert!(
-        parse_to_lines(&encode_family("g", 4, &[message_field(7, &zeros)]), NATIVE)[1]
+        parse_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &zeros)]), NATIVE)[1]
             .starts_with("g float Unknown schema=0 count=0")
     );
 
     // An empty span marks a native histogram without observations.
-    let empty = [zigzag_field(5, 3), span_field(12, 0, 0)].concat();
+    let empty = [encode_zigzag_field(5, 3), encode_bucket_span_field(12, 0, 0)].concat();
     assert!(
-        parse_to_lines(&encode_family("g", 4, &[message_field(7, &empty)]), NATIVE)[1]
+        parse_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &empty)]), NATIVE)[1]
             .starts_with("g int Unknown schema=3 count=0")
     );
 
     // A histogram schema finer than 8 is reduced to 8.
     let fine = [
-        varint_field(1, 3),
-        zigzag_field(5, 10),
-        span_field(12, 1, 3),
-        zigzag_field(13, 1),
-        zigzag_field(13, 0),
-        zigzag_field(13, 0),
+        encode_varint_field(1, 3),
+        encode_zigzag_field(5, 10),
+        encode_bucket_span_field(12, 1, 3),
+        encode_zigzag_field(13, 1),
+        encode_zigzag_field(13, 0),
+        encode_zigzag_field(13, 0),
     ]
     .concat();
     assert!(
-        parse_to_lines(&encode_family("g", 4, &[message_field(7, &fine)]), NATIVE)[1]
+        parse_to_lines(&encode_metric_family("g", 4, &[encode_message_field(7, &fine)]), NATIVE)[1]
             .contains("schema=8 count=3 sum=0 zero=0/0 [] [1:3]")
     );
 }
@@ -281,36 +305,44 @@ fn malformed_input_yields_descriptive_errors() {
 
     check(vec![5, 1], NATIVE, "length beyond the end in metric family");
     check(vec![0xff; 12], NATIVE, "varint of more than 10 bytes");
-    check(encode_family("x", 9, &[Vec::new()]), NATIVE, "unknown metric type");
-    check(encode_family("", 1, &[Vec::new()]), NATIVE, "metric family without a name");
-    check(encode_family("x", 1, &[label_field(1, "", "y")]), NATIVE, "label without a name");
+    check(encode_metric_family("x", 9, &[Vec::new()]), NATIVE, "unknown metric type");
+    check(encode_metric_family("", 1, &[Vec::new()]), NATIVE, "metric family without a name");
     check(
-        encode_family("x", 1, &[message_field(1, &message_field(2, b"\xff"))]),
+        encode_metric_family("x", 1, &[encode_label_pair_field(1, "", "y")]),
+        NATIVE,
+        "label without a name",
+    );
+    check(
+        encode_metric_family("x", 1, &[encode_message_field(1, &encode_message_field(2, b"\xff"))]),
         NATIVE,
         "not UTF-8 in label",
     );
-    check(encode_family("x", 1, &[varint_field(2, 1)]), NATIVE, "wrong wire type");
+    check(encode_metric_family("x", 1, &[encode_varint_field(2, 1)]), NATIVE, "wrong wire type");
 
-    let histogram = |fields: &[Vec<u8>]| encode_family("h", 4, &[message_field(7, &fields.concat())]);
+    let histogram =
+        |fields: &[Vec<u8>]| encode_metric_family("h", 4, &[encode_message_field(7, &fields.concat())]);
     check(
-        histogram(&[span_field(12, 0, 3), zigzag_field(13, 1)]),
+        histogram(&[encode_bucket_span_field(12, 0, 3), encode_zigzag_field(13, 1)]),
         NATIVE,
         "histogram \"h\": positive side: spans require 3 buckets, have 1",
     );
     check(
-        histogram(&[span_field(9, 0, 4_000_000_000), span_field(9, 0, 4_000_000_000)]),
+        histogram(&[
+            encode_bucket_span_field(9, 0, 4_000_000_000),
+            encode_bucket_span_field(9, 0, 4_000_000_000),
+        ]),
         NATIVE,
         "negative side: spans require 8000000000 buckets, have 0",
     );
-    check(histogram(&[span_field(12, 0, 5_000_000_000)]), NATIVE, "span out of range");
-    check(histogram(&[zigzag_field(5, 53), varint_field(7, 1)]), NATIVE, "unknown schema 53");
-    check(histogram(&[zigzag_field(5, -5), varint_field(7, 1)]), NATIVE, "unknown schema -5");
+    check(histogram(&[encode_bucket_span_field(12, 0, 5_000_000_000)]), NATIVE, "span out of range");
+    check(histogram(&[encode_zigzag_field(5, 53), encode_varint_field(7, 1)]), NATIVE, "unknown schema 53");
+    check(histogram(&[encode_zigzag_field(5, -5), encode_varint_field(7, 1)]), NATIVE, "unknown schema -5");
     check(
         histogram(&[
-            span_field(12, 2_147_483_647, 1),
-            span_field(12, 2_147_483_647, 1),
-            zigzag_field(13, 1),
-            zigzag_field(13, 0),
+            encode_bucket_span_field(12, 2_147_483_647, 1),
+            encode_bucket_span_field(12, 2_147_483_647, 1),
+            encode_zigzag_field(13, 1),
+            encode_zigzag_field(13, 0),
         ]),
         NATIVE,
         "bucket index out of range",
@@ -319,20 +351,26 @@ fn malformed_input_yields_descriptive_errors() {
     let convert = HistogramOptions { convert: true, ..HistogramOptions::default() };
     check(
         histogram(&[
-            varint_field(1, 5),
-            message_field(3, &[varint_field(1, 6), double_field(2, f64::INFINITY)].concat()),
+            encode_varint_field(1, 5),
+            encode_message_field(
+                3,
+                &[encode_varint_field(1, 6), encode_double_field(2, f64::INFINITY)].concat(),
+            ),
         ]),
         convert,
         "contradict each other",
     );
     check(
-        histogram(&vec![message_field(3, b""); 65_537]),
+        histogram(&vec![encode_message_field(3, b""); 65_537]),
         NATIVE,
         "buckets of a histogram: 65537 is over the limit",
     );
 
-    let long_exemplar = message_field(3, &message_field(2, &label_field(1, "x", &"y".repeat(5000))));
-    check(encode_family("c", 0, &[long_exemplar]), NATIVE, "bytes of an exemplar's labels");
+    let long_exemplar = encode_message_field(
+        3,
+        &encode_message_field(2, &encode_label_pair_field(1, "x", &"y".repeat(5000))),
+    );
+    check(encode_metric_family("c", 0, &[long_exemplar]), NATIVE, "bytes of an exemplar's labels");
 
     // A large number of empty families is skipped without recursion.
     assert!(parse_to_lines(&[0].repeat(1_000_000), NATIVE).is_empty());

@@ -13,7 +13,7 @@ use crate::{DecodeError, RequestLimits, snappy};
 /// # Errors
 /// The request is too long to compress.
 pub fn encode_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
-    snappy::compress(&encode_query(range, matchers).out)
+    snappy::compress(&encode_remote_read_query(range, matchers).out)
 }
 
 /// Encodes a remote read request like [`encode_request`], but one that prefers a streamed response
@@ -22,21 +22,21 @@ pub fn encode_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>,
 /// # Errors
 /// The request is too long to compress.
 pub fn encode_streamed_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
-    let mut writer = encode_query(range, matchers);
+    let mut writer = encode_remote_read_query(range, matchers);
     // The accepted response types in order of preference: STREAMED_XOR_CHUNKS (1), then SAMPLES
     // (0).
     writer.write_packed_varints(2, [1, 0]);
     snappy::compress(&writer.out)
 }
 
-fn encode_query(range: TimeRange, matchers: &[Matcher]) -> WireWriter {
+fn encode_remote_read_query(range: TimeRange, matchers: &[Matcher]) -> WireWriter {
     let mut writer = WireWriter::default();
     writer.write_message(1, |query| {
         query.write_uint(1, range.after.saturating_add(1) as u64);
         query.write_uint(2, range.until as u64);
         for matcher in matchers {
             query.write_message(3, |out| {
-                let op = match matcher.op() {
+                let op = match matcher.match_op() {
                     MatchOp::Equal => 0,
                     MatchOp::NotEqual => 1,
                     MatchOp::Regex => 2,

@@ -4,7 +4,7 @@ use model::text::truncate_for_message;
 use model::{MatchOp, Matcher, TimeRange};
 
 use crate::wire::{Kind, WireReader};
-use crate::{DecodeError, check_limit};
+use crate::{DecodeError, fail_if_over_decode_limit};
 
 /// The maximum number of queries in one remote read request.
 pub const MAX_QUERIES: usize = 100;
@@ -51,7 +51,7 @@ pub fn decode(body: &[u8]) -> Result<ReadRequest, DecodeError> {
         match field {
             1 => {
                 wire.expect_wire_type(kind, Kind::Bytes)?;
-                check_limit("queries of a read request", queries.len() + 1, MAX_QUERIES)?;
+                fail_if_over_decode_limit("queries of a read request", queries.len() + 1, MAX_QUERIES)?;
                 queries.push(decode_query(wire.read_message("queries")?)?);
             }
             2 => {
@@ -103,13 +103,13 @@ fn decode_query(mut wire: WireReader<'_>) -> Result<ReadQuery, DecodeError> {
             }
             3 => {
                 wire.expect_wire_type(kind, Kind::Bytes)?;
-                check_limit("matchers of a query", matchers.len() + 1, MAX_MATCHERS)?;
+                fail_if_over_decode_limit("matchers of a query", matchers.len() + 1, MAX_MATCHERS)?;
                 matchers.push(decode_matcher(wire.read_message("queries.matchers")?)?);
             }
             _ => wire.skip_value(kind)?,
         }
     }
-    Ok(ReadQuery { range: TimeRange::closed(start, end), matchers })
+    Ok(ReadQuery { range: TimeRange::from_inclusive_bounds(start, end), matchers })
 }
 
 fn decode_matcher(mut wire: WireReader<'_>) -> Result<Matcher, DecodeError> {

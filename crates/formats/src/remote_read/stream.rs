@@ -7,7 +7,7 @@ use model::{Labels, LabelsBuilder, TimeRange};
 use crate::remote_write::decode_labels_v1;
 use crate::tsdb::{BlockError, decode_chunk};
 use crate::wire::{Kind, WireReader};
-use crate::{DecodeError, check_limit};
+use crate::{DecodeError, fail_if_over_decode_limit};
 
 /// The maximum size in bytes of a frame in a streamed remote read response, slightly more than
 /// Prometheus accepts by default.
@@ -67,7 +67,7 @@ pub fn read_frame(bytes: &[u8]) -> Result<Option<(Vec<ChunkedSeries>, usize)>, D
         Err(VarintError::Truncated) => return Ok(None),
         Err(VarintError::Overflow) => return Err(corrupt("invalid length")),
     };
-    check_limit("frame in bytes", length, MAX_FRAME_BYTES)?;
+    fail_if_over_decode_limit("frame in bytes", length, MAX_FRAME_BYTES)?;
 
     let Some((checksum, body)) =
         bytes.get(header_len..header_len + 4 + length).map(|frame| frame.split_at(4))

@@ -393,8 +393,8 @@ fn requests_are_decoded_or_rejected_with_a_reason() {
         decode(&build_read_request(&[&[(0, "__name__", "up"), (3, "job", "a.*")], &[]], &[7, 1, 0])).unwrap();
     assert_eq!(request.response, ResponseKind::Chunks);
     assert_eq!(request.queries.len(), 2);
-    assert_eq!(request.queries[0].range, model::TimeRange::closed(1_000, 2_000));
-    assert_eq!(request.queries[0].matchers[1].op(), MatchOp::NotRegex);
+    assert_eq!(request.queries[0].range, model::TimeRange::from_inclusive_bounds(1_000, 2_000));
+    assert_eq!(request.queries[0].matchers[1].match_op(), MatchOp::NotRegex);
     assert_eq!(decode(&build_read_request(&[], &[])).unwrap().response, ResponseKind::Samples);
 
     let decode_error = |body: &[u8]| decode(body).unwrap_err().to_string();

@@ -21,7 +21,7 @@ pub enum Version {
 
 impl Version {
     /// Returns the name of the protobuf message, as used in configuration files.
-    pub fn message_name(self) -> &'static str {
+    pub fn protobuf_message_name(self) -> &'static str {
         match self {
             Self::V1 => "prometheus.WriteRequest",
             Self::V2 => "io.prometheus.write.v2.Request",
@@ -38,7 +38,7 @@ impl Version {
     }
 
     /// Returns the value of the `X-Prometheus-Remote-Write-Version` header.
-    pub fn version_header(self) -> &'static str {
+    pub fn version_header_value(self) -> &'static str {
         match self {
             Self::V1 => "0.1.0",
             Self::V2 => "2.0.0",
@@ -59,7 +59,7 @@ pub fn decode_histogram(encoded: &[u8]) -> Option<Histogram> {
     super::histogram::decode(WireReader::new(encoded, "histogram")).ok().map(|(histogram, ..)| histogram)
 }
 
-/// A series prepared for encoding in requests of one protocol version.
+/// A series' labels, encoded in advance where the remote write version allows it.
 #[derive(Clone, Debug)]
 pub struct PreparedSeries {
     labels: Labels,
@@ -69,7 +69,7 @@ pub struct PreparedSeries {
 }
 
 impl PreparedSeries {
-    /// Prepares the series with `labels` for requests of `version`.
+    /// Wraps `labels` for remote write requests of `version`. For 1.0, encodes them in advance.
     pub fn new(labels: Labels, version: Version) -> Self {
         let mut writer = WireWriter::default();
         if version == Version::V1 {
@@ -78,7 +78,7 @@ impl PreparedSeries {
         Self { labels, label_fields: writer.out.into() }
     }
 
-    /// Returns the label set that the series was prepared from.
+    /// Returns the labels of the series.
     pub fn labels(&self) -> &Labels {
         &self.labels
     }
@@ -89,7 +89,8 @@ impl PreparedSeries {
 pub struct RequestBuilder {
     version: Version,
     series: WireWriter,
-    /// The reference of each symbol in a 2.0 request. The empty string has reference 0.
+    /// The index of each string in the symbol table of a remote write 2.0 request. The empty string
+    /// has index 0.
     symbols: HashMap<Box<str>, u32>,
     symbol_table: WireWriter,
     /// A reusable buffer for the label references of a series.
@@ -190,7 +191,7 @@ impl RequestBuilder {
     }
 
     /// Returns the uncompressed request and resets the builder.
-    pub fn take_request(&mut self) -> Vec<u8> {
+    pub fn take_encoded_request(&mut self) -> Vec<u8> {
         let finished = std::mem::replace(self, Self::new(self.version));
         let mut out = finished.symbol_table.out;
         out.extend_from_slice(&finished.series.out);
@@ -265,7 +266,7 @@ fn write_labels(writer: &mut WireWriter, labels: &Labels) {
 
 /// Looks up the metadata for a series with `find`, first by its metric name and then by the name
 /// without a known suffix.
-pub fn find_metadata<'a>(
+pub fn find_metric_family_metadata<'a>(
     labels: &Labels,
     find: impl Fn(&str) -> Option<&'a MetricMetadata>,
 ) -> Option<&'a MetricMetadata> {
@@ -284,7 +285,7 @@ mod tests {
     use crate::RequestLimits;
     use crate::remote_write::{decode_v1, decode_v2};
 
-    fn series_labels_at(batch: &WriteBatch, index: usize) -> Labels {
+    fn series_labels_at_index(batch: &WriteBatch, index: usize) -> Labels {
         batch.series_labels(&batch.series[index], &mut LabelsBuilder::new()).unwrap()
     }
 
@@ -323,11 +324,12 @@ mod tests {
         let batch = match version {
             Version::V1 => {
                 builder.add_metadata(&metadata);
-                decode_v1(builder.take_request(), tenant).unwrap()
+                decode_v1(builder.take_encoded_request(), tenant).unwrap()
             }
             Version::V2 => {
                 let decoded =
-                    decode_v2(&builder.take_request(), tenant, &RequestLimits::default(), false).unwrap();
+                    decode_v2(&builder.take_encoded_request(), tenant, &RequestLimits::default(), false)
+                        .unwrap();
                 assert_eq!(
                     (&decoded.batch.starts[..], &decoded.batch.histogram_starts[..]),
                     (&[9, 9][..], &[6][..])
@@ -337,7 +339,7 @@ mod tests {
         };
 
         assert_eq!(batch.series.len(), 4);
-        assert!((0..4).all(|at| series_labels_at(&batch, at) == labels));
+        assert!((0..4).all(|at| series_labels_at_index(&batch, at) == labels));
         assert_eq!(batch.samples[1].value.to_bits(), model::STALE_NAN_BITS);
         assert!(batch.histograms[0].0 == 8 && batch.histograms[0].1.is_bitwise_equal(&native), "{version:?}");
         assert_eq!(batch.exemplars, [exemplar]);
@@ -358,8 +360,10 @@ mod tests {
         let families = [metadata("a", MetricKind::Histogram), metadata("b_total", MetricKind::Counter)];
         let find = |name: &str| {
             let labels = Labels::from_pairs([(METRIC_NAME, name)]).unwrap();
-            find_metadata(&labels, |family| families.iter().find(|entry| entry.family == family))
-                .map(|m| &*m.family)
+            find_metric_family_metadata(&labels, |family| {
+                families.iter().find(|entry| entry.family == family)
+            })
+            .map(|m| &*m.family)
         };
         assert_eq!(find("a_bucket"), Some("a"));
         assert_eq!(find("b_total"), Some("b_total"));

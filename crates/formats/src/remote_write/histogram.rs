@@ -5,7 +5,7 @@ use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
 use crate::wire::{Kind, WireReader, decode_zigzag};
-use crate::{DecodeError, check_limit};
+use crate::{DecodeError, fail_if_over_decode_limit};
 
 /// The maximum number of buckets or spans on each side of a histogram. No reasonable histogram has
 /// more.
@@ -127,12 +127,12 @@ impl Buckets {
         }
 
         self.spans.push(span);
-        check_limit("spans of a histogram", self.spans.len(), MAX_BUCKETS)
+        fail_if_over_decode_limit("spans of a histogram", self.spans.len(), MAX_BUCKETS)
     }
 
     fn read_bucket_deltas(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
         wire.try_read_varints(kind, |delta| {
-            check_limit(BUCKET_LIMIT_NAME, self.integers.len() + 1, MAX_BUCKETS)?;
+            fail_if_over_decode_limit(BUCKET_LIMIT_NAME, self.integers.len() + 1, MAX_BUCKETS)?;
             self.last_count = self.last_count.saturating_add(decode_zigzag(delta));
             self.integers.push(self.last_count as f64);
             Ok(())

@@ -1,4 +1,4 @@
-//! The symbol table of a 2.0 request, and its series as references into the table.
+//! The symbol table of a remote write 2.0 request, and its series as references into the table.
 //!
 //! References are valid only within one request, and expanding the labels of every series costs
 //! more than the rest of the decoding. Each symbol is therefore hashed once, and a series is
@@ -39,7 +39,8 @@ struct Symbol {
 pub(super) struct Symbols {
     text: String,
     entries: Vec<Symbol>,
-    /// The number of symbols from the request. Symbols added by Isobar follow them.
+    /// The number of symbols that came with the remote write request. Symbols added by Isobar
+    /// follow them.
     request_count: usize,
     /// The references of the symbols that are not valid UTF-8, ascending. They are stored as empty
     /// strings.
@@ -92,7 +93,7 @@ impl Symbols {
     }
 
     /// Checks that label references come in pairs and refer to valid symbols of the request.
-    pub(super) fn validate_references(&self, references: &[u32]) -> Result<(), &'static str> {
+    pub(super) fn validate_label_symbol_references(&self, references: &[u32]) -> Result<(), &'static str> {
         if !references.len().is_multiple_of(2) {
             return Err("odd number of label references");
         }

@@ -79,7 +79,7 @@ fn decode_v2_with_defaults(body: &[u8]) -> Result<DecodedRequest, DecodeError> {
 }
 
 /// Formats each series as a line with its labels, samples, histograms and exemplars.
-fn format_batch(batch: &WriteBatch) -> Vec<String> {
+fn format_write_batch_series(batch: &WriteBatch) -> Vec<String> {
     let format_series = |series: &model::seam::BatchSeries| {
         let labels = batch.series_labels(series, &mut LabelsBuilder::new());
         let mut out = labels.map_or_else(|error| error.to_string(), |labels| format!("{labels:?}"));
@@ -135,7 +135,7 @@ fn v1_decodes_series_samples_and_metadata() {
 
     let batch = decode_v1_batch(request).unwrap();
     assert_eq!(
-        format_batch(&batch),
+        format_write_batch_series(&batch),
         [r#"{"__name__": "up", "job": "a"} 1.5@1700000000000 inf@-5"#, r#"{"a": "1", "b": "2"} 0.0@0"#]
     );
     assert_eq!(format!("{:?}", batch.metadata[0].kind), "Counter");
@@ -176,7 +176,7 @@ fn v1_decodes_non_contiguous_label_fields() {
     )
     .unwrap();
     let scattered = r#"{"a": "1", "b": "2", "c": "3"} 1.0@1 2.0@2"#;
-    assert_eq!(format_batch(&batch), [scattered, r#"{"z": "9"} 3.0@3"#, scattered]);
+    assert_eq!(format_write_batch_series(&batch), [scattered, r#"{"z": "9"} 3.0@3"#, scattered]);
     let region = |at: usize| batch.series[at].labels.start as usize..batch.series[at].labels.end as usize;
     assert_eq!(batch.buffer[region(0)], batch.buffer[region(2)]);
 }
@@ -207,7 +207,7 @@ fn invalid_labels_affect_only_their_series() {
             new_message().with_message(1, label_message("ok", "1")).with_message(2, sample_message(1, 1.0)),
         );
     assert_eq!(
-        format_batch(&decode_v1_batch(request).unwrap()),
+        format_write_batch_series(&decode_v1_batch(request).unwrap()),
         [
             "label name \"a\" appears twice 1.0@1",
             "label bytes are not valid UTF-8 at offset 7 1.0@1",
@@ -250,7 +250,7 @@ fn all_histogram_fields_are_decoded() {
         new_message().with_message(1, new_message().with_message(4, integer).with_message(4, float)),
     )
     .unwrap();
-    assert_eq!(format_batch(&batch), ["{} h10@77 h4@78"]);
+    assert_eq!(format_write_batch_series(&batch), ["{} h10@77 h4@78"]);
     let expected = r#"Histogram { integer: true, reset_hint: Gauge, schema: -3, zero_threshold: 0.001, zero_count: 2.0, count: 10.0, sum: 12.5, positive_spans: [Span { offset: -4, length: 2 }, Span { offset: -2, length: 1 }], positive_buckets: [3.0, 2.0, 3.0], negative_spans: [Span { offset: 0, length: 1 }], negative_buckets: [1.0], custom_values: None }"#;
     assert_eq!(format!("{:?}", batch.histograms[0].1), expected);
     let expected = r#"Histogram { integer: false, reset_hint: Unknown, schema: -53, zero_threshold: 0.0, zero_count: 0.5, count: 4.0, sum: 0.0, positive_spans: [Span { offset: 0, length: 2 }], positive_buckets: [1.5, 2.5], negative_spans: [], negative_buckets: [], custom_values: Some([0.25, 1.0]) }"#;
@@ -267,7 +267,7 @@ fn v1_decodes_exemplars_and_skips_invalid_ones() {
             new_message().with_message(1, label_message("a", "b")).with_message(3, exemplar),
         ))
         .unwrap();
-    assert_eq!(format_batch(&batch), [r#"{"a": "b"} # {"trace_id": "x"} 0.5@9"#]);
+    assert_eq!(format_write_batch_series(&batch), [r#"{"a": "b"} # {"trace_id": "x"} 0.5@9"#]);
 
     let duplicate_name =
         new_message().with_message(1, label_message("a", "x")).with_message(1, label_message("a", "y"));
@@ -278,7 +278,11 @@ fn v1_decodes_exemplars_and_skips_invalid_ones() {
         .with_message(3, long);
     let body = new_message().with_message(1, series).0;
     let decoded = decode_v1_with_limits(body, TenantId::anonymous(), &RequestLimits::default()).unwrap();
-    assert_eq!(format_batch(&decoded.batch), ["{} 1.0@1"], "invalid exemplars must not affect their series");
+    assert_eq!(
+        format_write_batch_series(&decoded.batch),
+        ["{} 1.0@1"],
+        "invalid exemplars must not affect their series"
+    );
     assert_eq!((decoded.skipped.samples, decoded.skipped.exemplars), (0, 2));
     assert_eq!(
         decoded.skipped.messages[1],
@@ -310,7 +314,7 @@ fn decode_errors_report_field_and_offset() {
 }
 
 #[test]
-fn invalid_utf8_affects_only_the_items_that_use_it() {
+fn invalid_utf8_affects_only_the_series_or_metadata_that_use_it() {
     let bad = new_message().with_message(
         1,
         new_message().with_message(1, label_message("a", "1")).with_message(2, sample_message(1, 1.0)),
@@ -318,7 +322,7 @@ fn invalid_utf8_affects_only_the_items_that_use_it() {
     let batch =
         decode_v1_batch(bad.with_message(3, new_message().with_bytes(2, "x").with_bytes(4, [b'h', 0xff])))
             .unwrap();
-    assert_eq!((format_batch(&batch).len(), &*batch.metadata[0].help), (1, "h\u{fffd}"));
+    assert_eq!((format_write_batch_series(&batch).len(), &*batch.metadata[0].help), (1, "h\u{fffd}"));
 
     let series =
         |refs: &[u64]| new_message().with_packed_varints(1, refs).with_message(2, sample_message(1, 1.0));
@@ -328,13 +332,13 @@ fn invalid_utf8_affects_only_the_items_that_use_it() {
         .with_message(5, series(&[1, 2]))
         .with_message(5, series(&[3, 2]));
     let decoded = decode_v2(&request.0, TenantId::anonymous(), &RequestLimits::default(), false).unwrap();
-    assert_eq!(format_batch(&decoded.batch), [r#"{"__name__": "good"} 1.0@1"#]);
+    assert_eq!(format_write_batch_series(&decoded.batch), [r#"{"__name__": "good"} 1.0@1"#]);
     assert_eq!(decoded.skipped.samples, 2);
     assert_eq!(decoded.skipped.messages[0], "series 0 of the request: label that is not UTF-8");
 }
 
 #[test]
-fn requests_are_limited_by_size_not_by_item_count() {
+fn write_requests_are_limited_by_size_not_by_series_count() {
     let repeated = |message: Message, times: usize| message.0.repeat(times);
     let tenant = TenantId::anonymous;
     let limits = RequestLimits::default();
@@ -423,7 +427,7 @@ fn v2_resolves_symbols() {
 
     let batch = decode_v2_batch(request).unwrap();
     assert_eq!(
-        format_batch(&batch),
+        format_write_batch_series(&batch),
         [
             r#"{"__name__": "h_bucket", "job": "a"} 2.0@1700000000000(from 1600000000000) 3.0@-1(from 0)"#,
             r##"{"__name__": "h_bucket", "le": "1"} h4@5 # {"job": "a"} 0.5@6"##,
@@ -447,7 +451,7 @@ fn v2_adds_type_and_unit_labels() {
         .with_message(5, series(new_message()));
     let decoded = decode_v2(&request.0, TenantId::anonymous(), &RequestLimits::default(), true).unwrap();
     assert_eq!(
-        format_batch(&decoded.batch),
+        format_write_batch_series(&decoded.batch),
         [
             r#"{"__name__": "h_bucket", "__type__": "histogram", "__unit__": "seconds"} 1.0@1"#,
             r#"{"__name__": "h_bucket", "__unit__": "seconds"} 1.0@1"#,
@@ -465,12 +469,12 @@ fn v2_accepts_trailing_symbols_and_missing_start_timestamps() {
     );
     let request = Message([series.0, request_with_symbols(&["", "a", "b"]).0].concat());
     let batch = decode_v2_batch(request).unwrap();
-    assert_eq!(format_batch(&batch), [r#"{"a": "b"} 1.0@1"#]);
+    assert_eq!(format_write_batch_series(&batch), [r#"{"a": "b"} 1.0@1"#]);
     assert!(batch.starts.is_empty() && batch.metadata.is_empty());
 }
 
 #[test]
-fn v2_skips_items_with_invalid_references() {
+fn v2_skips_series_and_exemplars_with_invalid_symbol_references() {
     let base = || request_with_symbols(&["", "a", "b"]);
     let good = || new_message().with_packed_varints(1, &[1, 2]).with_message(2, sample_message(1, 1.0));
     let check = |series: Message, samples: u64, exemplars: u64, problem: &str| {
@@ -513,7 +517,10 @@ fn v2_skips_items_with_invalid_references() {
         5,
         new_message().with_packed_varints(1, &[1, 2, 1, 2]).with_message(2, sample_message(1, 1.0)),
     );
-    assert_eq!(format_batch(&decode_v2_batch(repeated).unwrap()), ["label name \"a\" appears twice 1.0@1"]);
+    assert_eq!(
+        format_write_batch_series(&decode_v2_batch(repeated).unwrap()),
+        ["label name \"a\" appears twice 1.0@1"]
+    );
 }
 
 #[test]
@@ -524,7 +531,7 @@ fn v2_uses_series_created_timestamp_as_default_start() {
         .with_message(2, sample_message(10, 1.0).with_varint(3, 7));
     let request = request_with_symbols(&["", "a", "b"]).with_message(5, series.with_varint(6, 5));
     assert_eq!(
-        format_batch(&decode_v2_batch(request).unwrap()),
+        format_write_batch_series(&decode_v2_batch(request).unwrap()),
         [r#"{"a": "b"} 1.0@9(from 5) 1.0@10(from 7)"#]
     );
 }
@@ -556,10 +563,10 @@ proptest! {
     #[test]
     fn decoding_random_write_requests_never_panics(body in proptest::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(batch) = decode_v1(body.clone(), TenantId::anonymous()) {
-            format_batch(&batch);
+            format_write_batch_series(&batch);
         }
         if let Ok(decoded) = decode_v2_with_defaults(&body) {
-            format_batch(&decoded.batch);
+            format_write_batch_series(&decoded.batch);
         }
     }
 
@@ -587,7 +594,7 @@ proptest! {
             decode_v1(body, TenantId::anonymous())
         };
         if let Ok(batch) = batch {
-            format_batch(&batch);
+            format_write_batch_series(&batch);
         }
     }
 
@@ -642,6 +649,6 @@ proptest! {
 
         let table: Vec<&str> = table.iter().map(String::as_str).collect();
         let v2_request = Message([request_with_symbols(&table).0, v2_request.0].concat());
-        prop_assert_eq!(format_batch(&decode_v1_batch(v1_request).unwrap()), format_batch(&decode_v2_batch(v2_request).unwrap()));
+        prop_assert_eq!(format_write_batch_series(&decode_v1_batch(v1_request).unwrap()), format_write_batch_series(&decode_v2_batch(v2_request).unwrap()));
     }
 }

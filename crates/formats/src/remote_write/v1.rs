@@ -12,7 +12,7 @@ use model::{Exemplar, LabelError, Labels, LabelsBuilder, MetricKind, MetricMetad
 use super::{DecodedRequest, SkippedItems, histogram};
 use crate::limits::DecodedSize;
 use crate::wire::{Kind, WireReader, decode_short_varint};
-use crate::{DecodeError, RequestLimits, check_limit};
+use crate::{DecodeError, RequestLimits, fail_if_over_decode_limit};
 
 /// The maximum size of an exemplar's labels in bytes. Longer label sets are not built. Upstream
 /// drops exemplars with more than 128 characters.
@@ -30,17 +30,17 @@ pub(super) fn decode(
 ) -> Result<DecodedRequest, DecodeError> {
     // Limit the body to 2 GiB: label regions have 32-bit offsets, and copying non-contiguous labels
     // may double the buffer.
-    check_limit("body in bytes", body.len(), i32::MAX as usize)?;
+    fail_if_over_decode_limit("body in bytes", body.len(), i32::MAX as usize)?;
 
     let mut decoder = Decoder {
         size: DecodedSize::new(limits),
         spill: Vec::new(),
         spill_offset: body.len(),
-        batch: empty_batch(tenant),
+        batch: empty_v1_write_batch(tenant),
         series: Vec::new(),
         skipped: SkippedItems::default(),
     };
-    decoder.read_request(&body)?;
+    decoder.decode_write_request_body(&body)?;
 
     let Decoder { spill, mut batch, series, skipped, size, .. } = decoder;
     body.extend_from_slice(&spill);
@@ -48,7 +48,7 @@ pub(super) fn decode(
     Ok(DecodedRequest { batch, skipped, bytes: size.bytes })
 }
 
-fn empty_batch(tenant: TenantId) -> WriteBatch {
+fn empty_v1_write_batch(tenant: TenantId) -> WriteBatch {
     WriteBatch { decode_labels, ..WriteBatch::new(tenant) }
 }
 
@@ -99,7 +99,7 @@ struct Decoder {
 }
 
 impl Decoder {
-    fn read_request(&mut self, body: &[u8]) -> Result<(), DecodeError> {
+    fn decode_write_request_body(&mut self, body: &[u8]) -> Result<(), DecodeError> {
         let estimated_series = body.len() / 128 + 1;
         self.series.reserve(estimated_series);
         self.batch.samples.reserve(estimated_series);
@@ -110,12 +110,12 @@ impl Decoder {
                 (1, Kind::Bytes) => {
                     let series = wire.read_message("timeseries")?;
                     if !series.is_at_end() {
-                        self.read_series(series)?;
+                        self.decode_time_series_message(series)?;
                     }
                 }
                 (3, Kind::Bytes) => {
                     let entry = decode_metadata(wire.read_message("metadata")?)?;
-                    self.size.add_metadata(&entry)?;
+                    self.size.count_metadata_bytes(&entry)?;
                     self.batch.metadata.push(entry);
                 }
                 (1 | 3, _) => return Err(wire.error_at_position("wrong wire type for the field")),
@@ -128,7 +128,7 @@ impl Decoder {
         Ok(())
     }
 
-    fn read_series(&mut self, mut wire: WireReader<'_>) -> Result<(), DecodeError> {
+    fn decode_time_series_message(&mut self, mut wire: WireReader<'_>) -> Result<(), DecodeError> {
         let batch = &mut self.batch;
         let first_sample = batch.samples.len();
         let first_histogram = batch.histograms.len();
@@ -138,7 +138,7 @@ impl Decoder {
 
         while !wire.is_at_end() {
             if let Some((sample, next)) = decode_sample_fast(wire.buf, wire.position, wire.end) {
-                self.size.add_bytes(DecodedSize::SAMPLE_BYTES)?;
+                self.size.count_decoded_bytes(DecodedSize::SAMPLE_BYTES)?;
                 batch.samples.push(sample);
                 wire.position = next;
                 continue;
@@ -167,7 +167,7 @@ impl Decoder {
                     }
                 }
                 (2, Kind::Bytes) => {
-                    self.size.add_bytes(DecodedSize::SAMPLE_BYTES)?;
+                    self.size.count_decoded_bytes(DecodedSize::SAMPLE_BYTES)?;
                     batch.samples.push(decode_sample(wire.read_message("timeseries.samples")?)?);
                 }
                 (3, Kind::Bytes) => match decode_exemplar(wire.read_message("timeseries.exemplars")?)? {
@@ -191,7 +191,7 @@ impl Decoder {
             }
         }
 
-        self.size.add_bytes(DecodedSize::SERIES_BYTES)?;
+        self.size.count_decoded_bytes(DecodedSize::SERIES_BYTES)?;
         let base = if is_scattered { self.spill_offset } else { 0 };
         let range = |first: usize, end: usize| first as u32..end as u32;
         self.series.push(BatchSeries {

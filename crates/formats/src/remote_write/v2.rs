@@ -14,7 +14,7 @@ use super::v1::{EXEMPLAR_TOO_LONG, INVALID_EXEMPLAR_LABELS, MAX_EXEMPLAR_LABEL_B
 use super::{DecodedRequest, SkippedItems, histogram};
 use crate::limits::DecodedSize;
 use crate::wire::{Kind, WireReader, decode_short_varint};
-use crate::{DecodeError, RequestLimits, check_limit};
+use crate::{DecodeError, RequestLimits, fail_if_over_decode_limit};
 
 pub(super) fn decode(
     body: &[u8],
@@ -22,7 +22,7 @@ pub(super) fn decode(
     limits: &RequestLimits,
     type_and_unit_labels: bool,
 ) -> Result<DecodedRequest, DecodeError> {
-    check_limit("body in bytes", body.len(), i32::MAX as usize)?;
+    fail_if_over_decode_limit("body in bytes", body.len(), i32::MAX as usize)?;
     let mut decoder = Decoder {
         size: DecodedSize::new(limits),
         type_and_unit_labels,
@@ -48,11 +48,11 @@ pub(super) fn decode(
                 if decoder.symbols.request_symbol_count() == 0 && !symbol.is_empty() {
                     return Err(wire.error_at_position("first symbol that is not empty"));
                 }
-                decoder.size.add_bytes(SYMBOL_BYTES + symbol.len())?;
+                decoder.size.count_decoded_bytes(SYMBOL_BYTES + symbol.len())?;
                 decoder.symbols.add_request_symbol(symbol);
             }
             (5, Kind::Bytes) => {
-                decoder.size.add_bytes(DecodedSize::SERIES_BYTES)?;
+                decoder.size.count_decoded_bytes(DecodedSize::SERIES_BYTES)?;
                 series.push(wire.read_byte_range()?);
             }
             (4 | 5, _) => return Err(wire.error_at_position("wrong wire type for the field")),
@@ -119,7 +119,7 @@ impl Decoder {
 
         while !wire.is_at_end() {
             if let Some((sample, next)) = decode_sample_fast(wire.buf, wire.position, wire.end) {
-                self.size.add_bytes(DecodedSize::SAMPLE_BYTES)?;
+                self.size.count_decoded_bytes(DecodedSize::SAMPLE_BYTES)?;
                 self.batch.samples.push(sample);
                 self.batch.starts.push(0);
                 wire.position = next;
@@ -130,7 +130,7 @@ impl Decoder {
                 (1, kind) => read_label_references(&mut wire, kind, &mut self.refs)?,
                 (2, Kind::Bytes) => {
                     let (sample, start) = decode_sample(wire.read_message("timeseries.samples")?)?;
-                    self.size.add_bytes(DecodedSize::SAMPLE_BYTES)?;
+                    self.size.count_decoded_bytes(DecodedSize::SAMPLE_BYTES)?;
                     self.batch.samples.push(sample);
                     self.batch.starts.push(start);
                     self.has_starts |= start != 0;
@@ -162,7 +162,7 @@ impl Decoder {
         }
 
         let n_samples = self.batch.samples.len() + self.batch.histograms.len();
-        let validation = match self.symbols.validate_references(&self.refs) {
+        let validation = match self.symbols.validate_label_symbol_references(&self.refs) {
             Ok(()) => metadata.map_or(Ok(Ok(())), |message| self.read_metadata(message))?,
             Err(problem) => Err(problem),
         };
@@ -183,7 +183,7 @@ impl Decoder {
         }
         let previous_bytes = self.symbols.total_label_bytes();
         self.buffer.extend(self.symbols.add_series(self.refs.as_chunks().0));
-        self.size.add_bytes(self.symbols.total_label_bytes() - previous_bytes)?;
+        self.size.count_decoded_bytes(self.symbols.total_label_bytes() - previous_bytes)?;
 
         let range = |first: usize, end: usize| first as u32..end as u32;
         self.series.push(BatchSeries {
@@ -228,7 +228,7 @@ impl Decoder {
             }
         }
 
-        let labels = self.symbols.validate_references(&self.refs).and_then(|()| {
+        let labels = self.symbols.validate_label_symbol_references(&self.refs).and_then(|()| {
             let text = |at: u32| self.symbols.resolve_symbol(at);
             if self.refs.iter().map(|at| text(*at).len()).sum::<usize>() > MAX_EXEMPLAR_LABEL_BYTES {
                 return Err(EXEMPLAR_TOO_LONG);
@@ -256,7 +256,8 @@ impl Decoder {
             }
         }
 
-        // Reference 0 (no help, no unit) is valid even in a request without symbols.
+        // Symbol reference 0 (no help text, no unit) is valid even in a request with an empty
+        // symbol table.
         if help.max(unit) >= self.symbols.request_symbol_count().max(1) as u64 {
             return Ok(Err("metadata reference beyond the symbols"));
         }
@@ -277,13 +278,13 @@ impl Decoder {
         }
 
         let [name, help_text, unit_text] = [name, help, unit].map(|at| self.symbols.resolve_symbol(at));
-        let family = family_name(name, kind);
+        let family = metric_family_name(name, kind);
         if !family.is_empty() {
             let family = family.to_owned();
             let help = help_text.to_owned();
             let unit = unit_text.to_owned();
             let entry = MetricMetadata { family, kind, help, unit };
-            self.size.add_metadata(&entry)?;
+            self.size.count_metadata_bytes(&entry)?;
             self.batch.metadata.push(entry);
         }
         Ok(Ok(()))
@@ -328,7 +329,7 @@ fn read_label_references(
     refs: &mut Vec<u32>,
 ) -> Result<(), DecodeError> {
     wire.try_read_varints(kind, |value| {
-        check_limit("label references of a series", refs.len() + 1, MAX_REFERENCES)?;
+        fail_if_over_decode_limit("label references of a series", refs.len() + 1, MAX_REFERENCES)?;
         // `u32::MAX` is never a valid reference, since no request has that many symbols.
         refs.push(u32::try_from(value).unwrap_or(u32::MAX));
         Ok(())
@@ -337,7 +338,7 @@ fn read_label_references(
 
 /// Returns the family name of a series. For classic histograms and summaries, that is the metric
 /// name without its suffix.
-fn family_name(name: &str, kind: MetricKind) -> &str {
+fn metric_family_name(name: &str, kind: MetricKind) -> &str {
     let suffixes: &[&str] = match kind {
         MetricKind::Histogram | MetricKind::GaugeHistogram => &["_bucket", "_sum", "_count"],
         MetricKind::Summary => &["_sum", "_count"],

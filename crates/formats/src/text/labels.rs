@@ -28,7 +28,7 @@ pub fn decode_series_labels(
     let start = cursor.position;
     let mut result = Ok(());
     if cursor.consume_byte(b'{') {
-        let mut add_part = |part: ListPart<'_>| add_label(part, kind, into);
+        let mut add_part = |part: ListPart<'_>| decode_and_add_label(part, kind, into);
         let list = cursor.parse_label_list(ListKind::Parsed, name.is_some(), |part| {
             if result.is_ok() {
                 result = add_part(part);
@@ -44,13 +44,17 @@ pub(super) fn decode_exemplar_labels(text: &str, into: &mut LabelsBuilder) {
     let mut cursor = Cursor::new(text.as_bytes());
     cursor.consume_byte(b'{');
     let parse_result = cursor.parse_label_list(ListKind::Exemplar, true, |part| {
-        let added = add_label(part, MetricKind::Unknown, into);
+        let added = decode_and_add_label(part, MetricKind::Unknown, into);
         debug_assert!(added.is_ok(), "the parser accepts only UTF-8");
     });
     debug_assert!(parse_result.is_ok(), "the parser has already validated this list");
 }
 
-fn add_label(part: ListPart<'_>, kind: MetricKind, into: &mut LabelsBuilder) -> Result<(), LabelError> {
+fn decode_and_add_label(
+    part: ListPart<'_>,
+    kind: MetricKind,
+    into: &mut LabelsBuilder,
+) -> Result<(), LabelError> {
     match part {
         ListPart::MetricName(name) => into.push(METRIC_NAME, &unescape_text(decode_utf8(name)?, true)),
         ListPart::Pair(name, value) => {
@@ -58,7 +62,7 @@ fn add_label(part: ListPart<'_>, kind: MetricKind, into: &mut LabelsBuilder) -> 
             let value = unescape_text(decode_utf8(value)?, true);
             match (kind, name.as_ref()) {
                 (MetricKind::Histogram, "le") | (MetricKind::Summary, "quantile") => {
-                    into.push(&name, &normalize_boundary(&value));
+                    into.push(&name, &normalize_le_or_quantile(&value));
                 }
                 _ => into.push(&name, &value),
             }
@@ -72,7 +76,7 @@ fn decode_utf8(text: &[u8]) -> Result<&str, LabelError> {
 }
 
 /// Normalises a bucket boundary or quantile. Returns `text` unchanged if it is not a number.
-fn normalize_boundary(text: &str) -> Cow<'_, str> {
+fn normalize_le_or_quantile(text: &str) -> Cow<'_, str> {
     parse_float(text.as_bytes())
         .map_or(Cow::Borrowed(text), |value| Cow::Owned(format_bucket_boundary(value)))
 }

@@ -25,7 +25,7 @@ fn parse_metadata_line<'a>(
     kind: &mut MetricKind,
 ) -> Result<Option<Entry<'a>>, DecodeError> {
     let line_start = cursor.position;
-    if cursor.consume_text(b"# EOF") {
+    if cursor.consume_prefix(b"# EOF") {
         cursor.consume_byte(b'\n');
         return match cursor.peek() {
             None => Ok(None),
@@ -34,7 +34,7 @@ fn parse_metadata_line<'a>(
     }
 
     let keywords = [("HELP", &b"# HELP "[..]), ("TYPE", b"# TYPE "), ("UNIT", b"# UNIT ")];
-    let Some((keyword, _)) = keywords.into_iter().find(|(_, prefix)| cursor.consume_text(prefix)) else {
+    let Some((keyword, _)) = keywords.into_iter().find(|(_, prefix)| cursor.consume_prefix(prefix)) else {
         return Err(cursor.syntax_error_at(line_start, "expected a valid start token"));
     };
     let family = cursor.parse_family_name(keyword)?;

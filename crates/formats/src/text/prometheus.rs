@@ -33,9 +33,9 @@ fn parse_comment_line<'a>(
     cursor.position += 1;
     let has_space = cursor.skip_blanks();
     let keyword_start = cursor.position;
-    let keyword = if cursor.consume_text(b"HELP") {
+    let keyword = if cursor.consume_prefix(b"HELP") {
         "HELP"
-    } else if cursor.consume_text(b"TYPE") {
+    } else if cursor.consume_prefix(b"TYPE") {
         "TYPE"
     } else {
         ""

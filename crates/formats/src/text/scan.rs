@@ -77,7 +77,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Consumes `text` if the remaining input starts with it, and returns whether it did.
-    pub(super) fn consume_text(&mut self, text: &[u8]) -> bool {
+    pub(super) fn consume_prefix(&mut self, text: &[u8]) -> bool {
         let is_next = self.buf[self.position..].starts_with(text);
         if is_next {
             self.position += text.len();
@@ -225,7 +225,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Parses the family name on a metadata line, quoted or unquoted.
+    /// Parses the metric family name, quoted or unquoted, on a metadata line such as `# TYPE`.
     pub(super) fn parse_family_name(&mut self, keyword: &str) -> Result<Escaped<'a>, DecodeError> {
         let start = self.position;
         let name = self.take_metric_name().or_else(|| self.take_quoted_string(true, false));

@@ -24,9 +24,9 @@ pub struct Template {
 }
 
 impl Template {
-    /// Builds the template of `body`. `ends` holds the offset after each sample line, ascending.
-    /// These lines must have neither timestamps nor exemplars. Returns `None` if a line does not
-    /// end with its value.
+    /// Builds the template (the fingerprint without sample values) of the exposition `body`. `ends`
+    /// holds the offset after each sample line, ascending. These lines must have neither timestamps
+    /// nor exemplars. Returns `None` if a line does not end with its value.
     pub fn new(body: &[u8], ends: &[u32]) -> Option<Self> {
         let seed = RandomState::new().hash_one(0);
         let mut hasher = Xxh3::with_seed(seed);
@@ -48,7 +48,7 @@ impl Template {
 
     /// Passes the values of `body` to `on_value` in order. Returns `false` if `body` differs from
     /// the template in more than its values, in which case the caller must discard them.
-    pub fn read_values(&self, body: &[u8], mut on_value: impl FnMut(f64)) -> bool {
+    pub fn read_sample_values_if_matching(&self, body: &[u8], mut on_value: impl FnMut(f64)) -> bool {
         let mut hasher = Xxh3::with_seed(self.seed);
         let mut remaining = body;
         for length in &self.gap_lengths {
@@ -104,7 +104,9 @@ mod tests {
         let template = Template::new(body, &[4, 15]).unwrap();
         let read = |body: &str| {
             let mut values = Vec::new();
-            template.read_values(body.as_bytes(), |value| values.push(value)).then_some(values)
+            template
+                .read_sample_values_if_matching(body.as_bytes(), |value| values.push(value))
+                .then_some(values)
         };
 
         assert_eq!(read("a -5e3\nb{c=\"d\"} 7.25\n# EOF\n"), Some(vec![-5000.0, 7.25]));
@@ -134,7 +136,7 @@ mod tests {
     proptest! {
         /// Whenever a template accepts a body, the parser finds the same entries and values in it.
         #[test]
-        fn a_template_agrees_with_the_parser(
+        fn exposition_template_yields_the_same_samples_as_the_parser(
             lines in proptest::collection::vec(arbitrary_line(), 0..6),
             changes in proptest::collection::vec((any::<proptest::sample::Index>(), arbitrary_line()), 0..3),
             values in proptest::collection::vec("[0-9.]{1,4}| 3|1 2|1e2|1\n", 6),
@@ -161,7 +163,7 @@ mod tests {
 
             let second = body(&second);
             let mut read = Vec::new();
-            if template.read_values(second.as_bytes(), |value| read.push(value.to_bits())) {
+            if template.read_sample_values_if_matching(second.as_bytes(), |value| read.push(value.to_bits())) {
                 let (other, values, _) = parse_entries_and_values(second.as_bytes(), format).expect("the second body should parse like the first");
                 prop_assert_eq!(other, texts);
                 prop_assert_eq!(values, read);

@@ -13,7 +13,7 @@ fn parse_to_lines(format: TextFormat, body: &[u8]) -> String {
     loop {
         match parser.next() {
             Ok(None) => break,
-            Ok(Some(entry)) => out.push_str(&format_entry(&entry)),
+            Ok(Some(entry)) => out.push_str(&format_exposition_entry(&entry)),
             Err(error) => {
                 out.push_str(&error.to_string());
                 break;
@@ -24,7 +24,7 @@ fn parse_to_lines(format: TextFormat, body: &[u8]) -> String {
     out.trim_end_matches('\n').to_owned()
 }
 
-fn format_entry(entry: &Entry<'_>) -> String {
+fn format_exposition_entry(entry: &Entry<'_>) -> String {
     match entry {
         Entry::Type { family, kind } => format!("type {} {}", family.to_unescaped(), kind.as_str()),
         Entry::Help { family, help } => format!("help {} {:?}", family.to_unescaped(), help.to_unescaped()),

@@ -24,13 +24,13 @@ impl TextWriter {
     pub fn write_family(&mut self, name: &str, kind: MetricKind, help: &str) {
         if !help.is_empty() {
             self.out.push_str("# HELP ");
-            self.write_name(name);
+            self.write_name_quoted_if_needed(name);
             self.out.push(' ');
-            self.write_escaped(help, false);
+            self.write_escaped_string(help, false);
             self.out.push('\n');
         }
         self.out.push_str("# TYPE ");
-        self.write_name(name);
+        self.write_name_quoted_if_needed(name);
         self.out.push(' ');
         self.out.push_str(prometheus_type_name(kind));
         self.out.push('\n');
@@ -44,14 +44,14 @@ impl TextWriter {
         value: f64,
         timestamp: Option<i64>,
     ) {
-        self.write_series(name, labels);
-        self.write_value(value, timestamp);
+        self.write_metric_name_and_labels(name, labels);
+        self.write_value_and_timestamp(value, timestamp);
     }
 
     /// Writes the `TYPE` line of a family in OpenMetrics syntax.
     pub(crate) fn write_openmetrics_family(&mut self, name: &str, kind: MetricKind) {
         self.out.push_str("# TYPE ");
-        self.write_name(name);
+        self.write_name_quoted_if_needed(name);
         self.out.push(' ');
         self.out.push_str(kind.as_str());
         self.out.push('\n');
@@ -66,7 +66,7 @@ impl TextWriter {
         value: f64,
         timestamp: i64,
     ) {
-        self.write_series(name, labels);
+        self.write_metric_name_and_labels(name, labels);
         self.out.push(' ');
         self.out.push_str(&format_float(value));
         self.out.push(' ');
@@ -83,13 +83,17 @@ impl TextWriter {
         self.out.push('\n');
     }
 
-    fn write_series<'l>(&mut self, name: &str, labels: impl IntoIterator<Item = (&'l str, &'l str)>) {
+    fn write_metric_name_and_labels<'l>(
+        &mut self,
+        name: &str,
+        labels: impl IntoIterator<Item = (&'l str, &'l str)>,
+    ) {
         let is_legacy = is_legacy_name(name);
         if is_legacy {
             self.out.push_str(name);
         } else {
             self.out.push('{');
-            self.write_name(name);
+            self.write_name_quoted_if_needed(name);
         }
 
         let mut needs_open_brace = is_legacy;
@@ -99,10 +103,10 @@ impl TextWriter {
             if is_legacy_name(label) && !label.contains(':') {
                 self.out.push_str(label);
             } else {
-                self.write_quoted(label);
+                self.write_quoted_string(label);
             }
             self.out.push('=');
-            self.write_quoted(text);
+            self.write_quoted_string(text);
         }
         if !needs_open_brace {
             self.out.push('}');
@@ -114,7 +118,7 @@ impl TextWriter {
         self.out
     }
 
-    fn write_value(&mut self, value: f64, timestamp: Option<i64>) {
+    fn write_value_and_timestamp(&mut self, value: f64, timestamp: Option<i64>) {
         self.out.push(' ');
         self.out.push_str(&format_float(value));
         if let Some(timestamp) = timestamp {
@@ -124,21 +128,21 @@ impl TextWriter {
         self.out.push('\n');
     }
 
-    fn write_name(&mut self, name: &str) {
+    fn write_name_quoted_if_needed(&mut self, name: &str) {
         if is_legacy_name(name) {
             self.out.push_str(name);
         } else {
-            self.write_quoted(name);
+            self.write_quoted_string(name);
         }
     }
 
-    fn write_quoted(&mut self, text: &str) {
+    fn write_quoted_string(&mut self, text: &str) {
         self.out.push('"');
-        self.write_escaped(text, true);
+        self.write_escaped_string(text, true);
         self.out.push('"');
     }
 
-    fn write_escaped(&mut self, text: &str, escape_quotes: bool) {
+    fn write_escaped_string(&mut self, text: &str, escape_quotes: bool) {
         for c in text.chars() {
             match c {
                 '\\' => self.out.push_str("\\\\"),
@@ -188,7 +192,7 @@ pub fn openmetrics_to_text(body: &[u8]) -> Result<String, DecodeError> {
             Entry::Unit { .. } => {}
             Entry::Series(entry) => {
                 writer.out.push_str(entry.series);
-                writer.write_value(entry.value, entry.timestamp);
+                writer.write_value_and_timestamp(entry.value, entry.timestamp);
             }
         }
     }

@@ -94,7 +94,7 @@ impl<'a> BitReader<'a> {
     /// Reads a number in −(2^(width−1) − 1) ..= 2^(width−1), the two's complement range shifted up
     /// by one.
     #[inline]
-    pub(super) fn read_shifted_signed(&mut self, width: u32) -> Result<i64, Problem> {
+    pub(super) fn read_signed_bits_with_shifted_range(&mut self, width: u32) -> Result<i64, Problem> {
         let value = self.read_bits(width)? as i64;
         Ok(if (1..64).contains(&width) && value > 1 << (width - 1) { value - (1 << width) } else { value })
     }
@@ -108,7 +108,7 @@ impl<'a> BitReader<'a> {
     #[inline]
     pub(super) fn read_varbit(&mut self) -> Result<i64, Problem> {
         let ones = self.read_unary_prefix(8)?;
-        self.read_shifted_signed(VARBIT_WIDTHS[ones as usize])
+        self.read_signed_bits_with_shifted_range(VARBIT_WIDTHS[ones as usize])
     }
 
     pub(super) fn read_varbit_unsigned(&mut self) -> Result<u64, Problem> {
@@ -116,8 +116,8 @@ impl<'a> BitReader<'a> {
         self.read_bits(VARBIT_WIDTHS[ones as usize])
     }
 
-    /// Reads the next XOR-encoded value into `column`. The value is unchanged, reuses the previous
-    /// window, or defines a new window.
+    /// Reads the next XOR-encoded float into `column`. The float either equals the previous one,
+    /// reuses the previous window of significant bits, or defines a new window.
     #[inline]
     pub(super) fn read_xor_float(&mut self, column: &mut XorColumn) -> Result<(), Problem> {
         match self.read_unary_prefix(2)? {

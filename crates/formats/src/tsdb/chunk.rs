@@ -48,7 +48,12 @@ pub(super) struct SampleSink<'a> {
 
 impl SampleSink<'_> {
     #[inline]
-    fn push_float_if_kept(&mut self, timestamp: i64, bits: u64, start: i64) -> Result<(), Problem> {
+    fn push_float_if_timestamp_selected(
+        &mut self,
+        timestamp: i64,
+        bits: u64,
+        start: i64,
+    ) -> Result<(), Problem> {
         if (self.keep)(timestamp) { self.push_sample(timestamp, bits, start) } else { Ok(()) }
     }
 
@@ -149,11 +154,11 @@ fn decode_xor_chunk(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Resul
                 bits.read_uvarint()? as i64
             } else {
                 let ones = bits.read_unary_prefix(4)?;
-                bits.read_shifted_signed([0, 14, 17, 20, 64][ones as usize])?
+                bits.read_signed_bits_with_shifted_range([0, 14, 17, 20, 64][ones as usize])?
             });
             bits.read_xor_float(&mut value)?;
         }
-        out.push_float_if_kept(time.value, value.bits, 0)?;
+        out.push_float_if_timestamp_selected(time.value, value.bits, 0)?;
     }
     Ok(())
 }
@@ -183,7 +188,11 @@ fn decode_xor2_chunk(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Resu
             time.apply_delta_of_delta(delta_of_delta);
             value
         };
-        out.push_float_if_kept(time.value, value, starts.read_start_timestamp(bits, index, time.value)?)?;
+        out.push_float_if_timestamp_selected(
+            time.value,
+            value,
+            starts.read_start_timestamp(bits, index, time.value)?,
+        )?;
     }
     Ok(())
 }

@@ -65,15 +65,15 @@ pub(super) fn decode_histogram_chunk(
     for index in 0..count {
         if index == 0 {
             time = DeltaColumn::new(bits.read_varbit()?);
-            counts.read_first_sample_counts(bits, 0..2)?;
+            counts.read_first_histogram_counts(bits, 0..2)?;
             sum = XorColumn::new(bits.read_bits(64)?);
-            counts.read_first_sample_counts(bits, 2..columns)?;
+            counts.read_first_histogram_counts(bits, 2..columns)?;
         } else {
             time.apply_delta_of_delta(bits.read_varbit()?);
-            counts.read_next_sample_counts(bits, 0..2)?;
+            counts.read_next_histogram_counts(bits, 0..2)?;
             bits.read_xor_float(&mut sum)?;
             if sum.bits != STALE_NAN_BITS {
-                counts.read_next_sample_counts(bits, 2..columns)?;
+                counts.read_next_histogram_counts(bits, 2..columns)?;
             }
         }
 
@@ -93,8 +93,8 @@ pub(super) fn decode_histogram_chunk(
                     (_, 0) => ResetHint::Unknown,
                     _ => ResetHint::NotReset,
                 },
-                count: counts.column_value(0),
-                zero_count: counts.column_value(1),
+                count: counts.histogram_count_at(0),
+                zero_count: counts.histogram_count_at(1),
                 sum: f64::from_bits(sum.bits),
                 positive_buckets: counts.bucket_counts(2..2 + positive_count),
                 negative_buckets: counts.bucket_counts(2 + positive_count..columns),
@@ -107,7 +107,7 @@ pub(super) fn decode_histogram_chunk(
 }
 
 impl Counts {
-    fn read_first_sample_counts(
+    fn read_first_histogram_counts(
         &mut self,
         bits: &mut BitReader<'_>,
         columns: std::ops::Range<usize>,
@@ -124,7 +124,7 @@ impl Counts {
         Ok(())
     }
 
-    fn read_next_sample_counts(
+    fn read_next_histogram_counts(
         &mut self,
         bits: &mut BitReader<'_>,
         columns: std::ops::Range<usize>,
@@ -138,7 +138,7 @@ impl Counts {
         Ok(())
     }
 
-    fn column_value(&self, column: usize) -> f64 {
+    fn histogram_count_at(&self, column: usize) -> f64 {
         match self {
             Self::Integers(values) => values[column].value as u64 as f64,
             Self::Floats(values) => f64::from_bits(values[column].bits),
@@ -171,8 +171,8 @@ fn read_bucket_layout(bits: &mut BitReader<'_>) -> Result<Histogram, Problem> {
         byte => f64::from_bits((byte + 1023 - 244) << 52),
     };
     let schema = i8::try_from(bits.read_varbit()?).map_err(|_| "a histogram has an unknown schema")?;
-    let positive_spans = read_length_prefixed_list(bits, read_span)?;
-    let negative_spans = read_length_prefixed_list(bits, read_span)?;
+    let positive_spans = read_length_prefixed_list(bits, read_bucket_span)?;
+    let negative_spans = read_length_prefixed_list(bits, read_bucket_span)?;
 
     let mut layout =
         Histogram { zero_threshold, schema, positive_spans, negative_spans, ..Histogram::default() };
@@ -192,7 +192,7 @@ fn read_length_prefixed_list<T>(
     }
 }
 
-fn read_span(bits: &mut BitReader<'_>) -> Result<Span, Problem> {
+fn read_bucket_span(bits: &mut BitReader<'_>) -> Result<Span, Problem> {
     match (u32::try_from(bits.read_varbit_unsigned()?), i32::try_from(bits.read_varbit()?)) {
         (Ok(length), Ok(offset)) => Ok(Span { offset, length }),
         _ => Err("a histogram has an invalid span"),

@@ -108,7 +108,7 @@ impl<F: ReadAt> Index<F> {
         for pair in &series.symbols {
             let label_start = bytes.len();
             for (position, reference) in pair.iter().enumerate() {
-                let symbol = self.symbols.get(&self.file, *reference)?;
+                let symbol = self.symbols.get_symbol(&self.file, *reference)?;
                 match symbol.ok_or_else(|| corrupt("a series refers to an unknown symbol"))? {
                     // Drop labels with an empty value.
                     [0] if position == 1 => bytes.truncate(label_start),
@@ -120,7 +120,7 @@ impl<F: ReadAt> Index<F> {
             }
         }
 
-        Labels::from_canonical(&bytes)
+        Labels::from_canonical_bytes(&bytes)
             .map_err(|_| corrupt("the labels of a series are unsorted, repeated or not UTF-8"))
     }
 }

@@ -71,7 +71,7 @@ impl Symbols {
 
     /// Returns symbol `index` with its length prefix, which matches the encoding in a label set.
     /// Returns `None` if there is no such symbol.
-    pub(super) fn get(&mut self, file: &impl ReadAt, index: u64) -> Result<Option<&[u8]>, BlockError> {
+    pub(super) fn get_symbol(&mut self, file: &impl ReadAt, index: u64) -> Result<Option<&[u8]>, BlockError> {
         if index >= self.count {
             return Ok(None);
         }

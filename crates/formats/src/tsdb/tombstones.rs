@@ -21,10 +21,11 @@ impl Tombstones {
                 return Err(BlockError::Unsupported { what: "tombstones version", number: other.into() });
             }
         }
-        Self::parse_body(&file[HEADER_BYTES..]).map_err(corruption_error_at(HEADER_BYTES as u64))
+        Self::verify_and_parse_tombstones(&file[HEADER_BYTES..])
+            .map_err(corruption_error_at(HEADER_BYTES as u64))
     }
 
-    fn parse_body(rest: &[u8]) -> Result<Self, Problem> {
+    fn verify_and_parse_tombstones(rest: &[u8]) -> Result<Self, Problem> {
         let (body, checksum) = rest.split_last_chunk().ok_or("the file ends too early")?;
         if crc32c::crc32c(body) != u32::from_be_bytes(*checksum) {
             return Err("checksum mismatch");

@@ -29,8 +29,8 @@ pub(super) fn push_integer(out: &mut String, number: i64, verb: Verb) {
     let character = || as_char.unwrap_or(char::REPLACEMENT_CHARACTER).to_string();
 
     let (digits, prefix) = match verb.letter {
-        'c' => return verb.push_padded(out, &character()),
-        'q' => return verb.push_padded(out, &quote_with_delimiter(&character(), '\'', verb.plus)),
+        'c' => return verb.append_padded_to_width(out, &character()),
+        'q' => return verb.append_padded_to_width(out, &quote_with_delimiter(&character(), '\'', verb.plus)),
         'U' => {
             let digits = format!("{number:04X}");
             let shown = as_char.filter(|c| verb.sharp && is_printable(*c)).map(|c| format!(" '{c}'"));
@@ -86,7 +86,7 @@ pub(super) fn push_float(out: &mut String, number: f64, verb: Verb) {
     };
 
     if verb.sharp && verb.letter != 'b' {
-        text = apply_sharp_flag(&text, verb);
+        text = apply_go_alternate_format_flag(&text, verb);
     }
     if verb.letter.is_ascii_uppercase() {
         text.make_ascii_uppercase();
@@ -94,12 +94,12 @@ pub(super) fn push_float(out: &mut String, number: f64, verb: Verb) {
 
     let sign = sign_prefix(number.is_sign_negative(), verb);
     let zeros = zero_padding(if verb.zero && !verb.minus { verb.width } else { 0 }, sign.len() + text.len());
-    verb.push_padded(out, &format!("{sign}{zeros}{text}"));
+    verb.append_padded_to_width(out, &format!("{sign}{zeros}{text}"));
 }
 
 /// Applies the `#` flag to a formatted float: always adds a decimal point, and for `%g` and `%x`
 /// adds trailing zeros up to the precision.
-fn apply_sharp_flag(text: &str, verb: Verb) -> String {
+fn apply_go_alternate_format_flag(text: &str, verb: Verb) -> String {
     let exponent = if matches!(verb.letter, 'x' | 'X') { 'p' } else { 'e' };
     let (digits, exponent) = text.split_at(text.find(exponent).unwrap_or(text.len()));
     let wanted = if "vgGx".contains(verb.letter) { verb.precision.unwrap_or(6) } else { 0 };

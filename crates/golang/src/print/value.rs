@@ -2,58 +2,58 @@
 
 use super::{MAX_OUTPUT_BYTES, Verb, number};
 use crate::quote::quote_with_delimiter;
-use crate::strings::lossy_utf8;
+use crate::strings::decode_utf8_lossy;
 use crate::value::{BYTE, Value};
 
 /// Formats one argument of `Sprintf` according to `verb`, and appends it to `out`.
 pub(super) fn push_operand(out: &mut String, value: &Value, verb: Verb) {
     match (value, verb.letter) {
         _ if out.len() > MAX_OUTPUT_BYTES => {}
-        (Value::Nil, 'v' | 'T') => verb.push_padded(out, "<nil>"),
+        (Value::Nil, 'v' | 'T') => verb.append_padded_to_width(out, "<nil>"),
         (Value::Nil, letter) => out.push_str(&format!("%!{letter}(<nil>)")),
-        (_, 'T') => push_text(out, value.type_name(), Verb { letter: 's', ..verb }),
+        (_, 'T') => push_formatted_string(out, value.type_name(), Verb { letter: 's', ..verb }),
         // Template values have no memory address that `%p` could print.
         (_, 'p' | 'w') => push_bad_verb_error(out, value, verb),
         (Value::List(_), _) if verb.go_syntax && value.as_bytes().is_some() => {
             let start = out.len();
-            push_value(out, value, verb);
+            push_formatted_value(out, value, verb);
             out.replace_range(start..start + value.type_name().len(), "[]byte");
         }
         (Value::Struct(record), _)
             if record.kind.name.starts_with('*') && record.kind.string_method.is_none() =>
         {
             out.push('&');
-            push_value(out, value, verb);
+            push_formatted_value(out, value, verb);
         }
-        _ => push_value(out, value, verb),
+        _ => push_formatted_value(out, value, verb),
     }
 }
 
 /// Appends a value, using its `String` method if the verb accepts a string.
-pub(super) fn push_value(out: &mut String, value: &Value, verb: Verb) {
+pub(super) fn push_formatted_value(out: &mut String, value: &Value, verb: Verb) {
     if !verb.go_syntax
         && matches!(verb.letter, 'v' | 's' | 'q' | 'x' | 'X')
         && out.len() <= MAX_OUTPUT_BYTES
         && let Some(text) = value.call_string_method()
     {
-        return push_text(out, &text, verb);
+        return push_formatted_string(out, &text, verb);
     }
-    push_underlying_value(out, value, verb, push_value);
+    push_value_formatted_by_go_type(out, value, verb, push_formatted_value);
 }
 
-fn push_without_string_methods(out: &mut String, value: &Value, verb: Verb) {
-    push_underlying_value(out, value, verb, push_without_string_methods);
+fn push_value_ignoring_go_stringers(out: &mut String, value: &Value, verb: Verb) {
+    push_value_formatted_by_go_type(out, value, verb, push_value_ignoring_go_stringers);
 }
 
 fn push_bad_verb_error(out: &mut String, value: &Value, verb: Verb) {
     out.push_str(&format!("%!{}({}=", verb.letter, value.type_name()));
-    push_without_string_methods(out, value, Verb { letter: 'v', ..verb });
+    push_value_ignoring_go_stringers(out, value, Verb { letter: 'v', ..verb });
     out.push(')');
 }
 
 /// Formats a value without calling its Go `String` method, and appends it to `out`. The elements of
 /// a list, map or struct are formatted by `push_element`.
-fn push_underlying_value(
+fn push_value_formatted_by_go_type(
     out: &mut String,
     value: &Value,
     verb: Verb,
@@ -63,9 +63,11 @@ fn push_underlying_value(
     match value {
         _ if out.len() > MAX_OUTPUT_BYTES => {}
         Value::Nil => out.push_str(if verb.go_syntax { "interface {}(nil)" } else { "<nil>" }),
-        Value::Bool(flag) if matches!(verb.letter, 'v' | 't') => verb.push_padded(out, &flag.to_string()),
+        Value::Bool(flag) if matches!(verb.letter, 'v' | 't') => {
+            verb.append_padded_to_width(out, &flag.to_string())
+        }
         Value::Text(text) | Value::Markup(_, text) if is_string_verb || verb.letter == 'v' => {
-            push_text(out, text, verb);
+            push_formatted_string(out, text, verb);
         }
         Value::Named(BYTE, byte) if verb.go_syntax => {
             number::push_integer(out, *byte, Verb { letter: 'x', sharp: true, ..verb });
@@ -86,27 +88,27 @@ fn push_underlying_value(
         // form instead.
         Value::Time(time) if verb.letter == 'v' => {
             let text = if verb.go_syntax { time.to_go_syntax() } else { time.to_go_string() };
-            push_text(out, &text, Verb { letter: 's', ..verb });
+            push_formatted_string(out, &text, Verb { letter: 's', ..verb });
         }
-        Value::Location(location) if verb.letter == 'v' => push_text(out, location.name(), verb),
+        Value::Location(location) if verb.letter == 'v' => push_formatted_string(out, location.name(), verb),
         Value::List(_) if is_string_verb && let Some(bytes) = value.as_bytes() => match verb.letter {
             'x' | 'X' => push_hex(out, &bytes, verb),
-            _ => push_text(out, &lossy_utf8(&bytes), verb),
+            _ => push_formatted_string(out, &decode_utf8_lossy(&bytes), verb),
         },
         Value::List(list) => {
-            push_collection(out, value, verb, ["[", "]"], &list.items, |out, item| {
+            push_formatted_collection(out, value, verb, ["[", "]"], &list.items, |out, item| {
                 push_element(out, item, verb)
             });
         }
         Value::Map(map) => {
-            push_collection(out, value, verb, ["map[", "]"], &map.entries, |out, (key, item)| {
-                push_element(out, &Value::text(key), verb);
+            push_formatted_collection(out, value, verb, ["map[", "]"], &map.entries, |out, (key, item)| {
+                push_element(out, &Value::new_text(key), verb);
                 out.push(':');
                 push_element(out, item, verb);
             })
         }
         Value::Struct(record) => {
-            push_collection(out, value, verb, ["{", "}"], &record.fields, |out, field| {
+            push_formatted_collection(out, value, verb, ["{", "}"], &record.fields, |out, field| {
                 if verb.field_names || verb.go_syntax {
                     out.extend([field.name, ":"]);
                 }
@@ -117,7 +119,7 @@ fn push_underlying_value(
     }
 }
 
-fn push_collection<T>(
+fn push_formatted_collection<T>(
     out: &mut String,
     collection: &Value,
     verb: Verb,
@@ -138,7 +140,7 @@ fn push_collection<T>(
     out.push_str(close);
 }
 
-fn push_text(out: &mut String, text: &str, verb: Verb) {
+fn push_formatted_string(out: &mut String, text: &str, verb: Verb) {
     if matches!(verb.letter, 'x' | 'X') {
         return push_hex(out, text.as_bytes(), verb);
     }
@@ -147,11 +149,11 @@ fn push_text(out: &mut String, text: &str, verb: Verb) {
     let text = end.map_or(text, |(end, _)| &text[..end]);
     let needs_escapes = |c: char| c.is_ascii_control() && c != '\t' || matches!(c, '`' | '\u{feff}');
     if verb.letter != 'q' && !(verb.letter == 'v' && verb.go_syntax) {
-        verb.push_padded(out, text);
+        verb.append_padded_to_width(out, text);
     } else if verb.sharp && !text.contains(needs_escapes) {
-        verb.push_padded(out, &format!("`{text}`"));
+        verb.append_padded_to_width(out, &format!("`{text}`"));
     } else {
-        verb.push_padded(out, &quote_with_delimiter(text, '"', verb.plus));
+        verb.append_padded_to_width(out, &quote_with_delimiter(text, '"', verb.plus));
     }
 }
 
@@ -165,5 +167,5 @@ fn push_hex(out: &mut String, bytes: &[u8], verb: Verb) {
     if verb.letter == 'X' {
         text.make_ascii_uppercase();
     }
-    verb.push_padded(out, &text);
+    verb.append_padded_to_width(out, &text);
 }

@@ -3,11 +3,11 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::eval::missing_key_value;
+use super::eval::zero_value_for_missing_key;
 use super::node::Word;
 use super::{Param, Signature};
 use crate::print::{format_value, sprint, sprintf, sprintln};
-use crate::strings::lossy_utf8;
+use crate::strings::decode_utf8_lossy;
 use crate::value::{BYTE, Value};
 
 const ANY: &[Param] = &[Param::Any];
@@ -42,9 +42,9 @@ pub(super) fn call_error(word: Option<&Word>, callee: &Value) -> String {
 pub(super) fn call_builtin(name: &str, arguments: &[Value]) -> Result<Value, String> {
     let bool = |result: Result<bool, String>| result.map(Value::Bool);
     match (name, arguments) {
-        ("eq", [first, others @ ..]) => bool(equals_any(first, others)),
+        ("eq", [first, others @ ..]) => bool(equals_any_argument(first, others)),
         ("ne", [first, second]) => {
-            bool(equals_any(first, std::slice::from_ref(second)).map(|result| !result))
+            bool(equals_any_argument(first, std::slice::from_ref(second)).map(|result| !result))
         }
         ("lt", [first, second]) => bool(compare_values(first, second).map(|o| o == Some(Ordering::Less))),
         ("ge", [first, second]) => bool(compare_values(first, second).map(|o| o != Some(Ordering::Less))),
@@ -82,7 +82,7 @@ fn incompatible_types_error(first: &Value, second: &Value) -> String {
     format!("incompatible types for comparison: {} and {}", first.type_name(), second.type_name())
 }
 
-fn equals_any(first: &Value, others: &[Value]) -> Result<bool, String> {
+fn equals_any_argument(first: &Value, others: &[Value]) -> Result<bool, String> {
     if others.is_empty() {
         return Err("missing argument for comparison".into());
     }
@@ -94,7 +94,7 @@ fn equals_any(first: &Value, others: &[Value]) -> Result<bool, String> {
     Ok(false)
 }
 
-fn is_basic_kind(value: &Value) -> bool {
+fn is_bool_number_or_string(value: &Value) -> bool {
     matches!(value, Value::Bool(_) | Value::Float(_) | Value::Complex(..))
         || value.as_integer().is_some()
         || value.as_text().is_some()
@@ -102,17 +102,18 @@ fn is_basic_kind(value: &Value) -> bool {
 
 fn values_equal(first: &Value, second: &Value) -> Result<bool, String> {
     use Value::{Bool, Complex, List, Location, Map, Nil, Struct, Time};
-    let is_comparable = |value: &Value| matches!(value, Time(_) | Location(_)) || is_basic_kind(value);
+    let is_comparable =
+        |value: &Value| matches!(value, Time(_) | Location(_)) || is_bool_number_or_string(value);
     Ok(match (first, second) {
         (Nil, _) | (_, Nil) => matches!((first, second), (Nil, Nil)),
         (Bool(a), Bool(b)) => a == b,
         (Complex(a, b), Complex(c, d)) => (a, b) == (c, d),
         (Time(a), Time(b)) => a == b,
         (Location(a), Location(b)) => a == b,
-        _ if is_basic_kind(first) && is_basic_kind(second) => {
+        _ if is_bool_number_or_string(first) && is_bool_number_or_string(second) => {
             compare_values(first, second)? == Some(Ordering::Equal)
         }
-        _ if is_basic_kind(first) || is_basic_kind(second) => {
+        _ if is_bool_number_or_string(first) || is_bool_number_or_string(second) => {
             return Err(incompatible_types_error(first, second));
         }
         (Struct(a), Struct(b)) if a.kind.name.starts_with('*') && b.kind.name.starts_with('*') => {
@@ -153,12 +154,14 @@ fn compare_values(first: &Value, second: &Value) -> Result<Option<Ordering>, Str
     match (first, second) {
         (Float(a), Float(b)) => Ok(a.partial_cmp(b)),
         (Bool(_), Bool(_)) | (Complex(..), Complex(..)) => Err("invalid type for comparison".into()),
-        _ if !is_basic_kind(first) || !is_basic_kind(second) => Err("invalid type for comparison".into()),
+        _ if !is_bool_number_or_string(first) || !is_bool_number_or_string(second) => {
+            Err("invalid type for comparison".into())
+        }
         _ => Err(incompatible_types_error(first, second)),
     }
 }
 
-fn checked_index(index: &Value, max: usize) -> Result<usize, String> {
+fn to_bounds_checked_index(index: &Value, max: usize) -> Result<usize, String> {
     match index {
         Value::Int(number) | Value::Named(_, number) | Value::Duration(number) => usize::try_from(*number)
             .ok()
@@ -178,11 +181,11 @@ fn builtin_index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     for index in indexes {
         item = match &item {
             Value::List(list) => {
-                let position = checked_index(index, list.items.len())?;
+                let position = to_bounds_checked_index(index, list.items.len())?;
                 list.items.get(position).cloned().ok_or("reflect: slice index out of range")?
             }
             Value::Text(text) | Value::Markup(_, text) => {
-                let position = checked_index(index, text.len())?;
+                let position = to_bounds_checked_index(index, text.len())?;
                 Value::Named(
                     BYTE,
                     i64::from(*text.as_bytes().get(position).ok_or("reflect: string index out of range")?),
@@ -190,7 +193,7 @@ fn builtin_index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
             }
             Value::Map(map) => match index {
                 Value::Text(key) => {
-                    map.entries.get(&**key).cloned().unwrap_or_else(|| missing_key_value(map.kind))
+                    map.entries.get(&**key).cloned().unwrap_or_else(|| zero_value_for_missing_key(map.kind))
                 }
                 Value::Nil => return Err("value is nil; should be of type string".into()),
                 other => return Err(format!("value has type {}; should be string", other.type_name())),
@@ -215,7 +218,7 @@ fn builtin_slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     };
 
     let bound = |number: usize, default: usize| {
-        indexes.get(number).map_or(Ok(default), |index| checked_index(index, len))
+        indexes.get(number).map_or(Ok(default), |index| to_bounds_checked_index(index, len))
     };
     let start = bound(0, 0)?;
     let end = bound(1, len)?;
@@ -229,7 +232,7 @@ fn builtin_slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     match item {
         Value::List(list) => Ok(Value::new_list(list.kind, list.items[start..end].to_vec())),
         other => {
-            let text = lossy_utf8(&other.as_text().unwrap_or_default().as_bytes()[start..end]);
+            let text = decode_utf8_lossy(&other.as_text().unwrap_or_default().as_bytes()[start..end]);
             Ok(if let Value::Markup(kind, _) = other {
                 Value::Markup(*kind, text.into())
             } else {

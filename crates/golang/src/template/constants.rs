@@ -17,7 +17,7 @@ const MARK: &str = "\u{fdd0}";
 pub(super) type Function<'a> = dyn Fn(&[Value]) -> Result<Value, String> + 'a;
 
 /// Returns the value of a string constant, with each `<` replaced by [`CONSTANT_BRACKET`].
-pub(super) fn mark_angle_brackets(constant: &Arc<str>) -> Value {
+pub(super) fn mark_angle_brackets_as_trusted(constant: &Arc<str>) -> Value {
     if constant.contains('<') { constant.replace('<', MARK).into() } else { Value::Text(constant.clone()) }
 }
 
@@ -29,33 +29,33 @@ pub(super) fn escape_except_marked_brackets(text: &str, escape: fn(&str) -> Stri
 
 /// Replaces each [`CONSTANT_BRACKET`] in a value that does not come from the template with U+FFFD,
 /// so that the value cannot forge an unescaped `<`.
-pub(super) fn sanitize_bracket_marks(value: &Value, budget: &Budget) -> Result<Value, String> {
-    replace_bracket_marks(value, "\u{fffd}", budget)
+pub(super) fn sanitize_forged_angle_bracket_marks(value: &Value, budget: &Budget) -> Result<Value, String> {
+    replace_trusted_angle_bracket_marks(value, "\u{fffd}", budget)
 }
 
 /// Calls a template function with each [`CONSTANT_BRACKET`] in its arguments turned back into `<`.
 /// The result keeps these marks only if a second call, with the marked arguments, gives the same
 /// result apart from the marks.
-pub(super) fn call_preserving_bracket_marks(
+pub(super) fn call_preserving_trusted_angle_brackets(
     function: &Function<'_>,
     marked: &[Value],
     budget: &Budget,
 ) -> Result<Value, String> {
-    if !marked.iter().any(Value::has_constant_bracket) {
-        return sanitize_bracket_marks(&function(marked)?, budget);
+    if !marked.iter().any(Value::has_bracket_from_template_constant) {
+        return sanitize_forged_angle_bracket_marks(&function(marked)?, budget);
     }
 
     let unmarked = marked
         .iter()
-        .map(|value| replace_bracket_marks(value, "<", budget))
+        .map(|value| replace_trusted_angle_bracket_marks(value, "<", budget))
         .collect::<Result<Vec<_>, _>>()?;
     let result = function(&unmarked)?;
     let expected = format_value(&result);
-    budget.charge_steps(expected.len() as u64 / 4)?;
+    budget.charge_template_execution_steps(expected.len() as u64 / 4)?;
 
-    if expected.contains('<') && !result.has_constant_bracket() {
-        // Also try with only the first argument unmarked: it may be a pattern, in which a marked
-        // `<` would not match.
+    if expected.contains('<') && !result.has_bracket_from_template_constant() {
+        // Also try with the trusted `<` markers turned back into `<` in the first argument only: it
+        // may be a pattern, in which a marker would not match.
         for arguments in [marked, &[&unmarked[..1], &marked[1..]].concat()] {
             if let Ok(candidate) = function(arguments)
                 && format_value(&candidate).replace(CONSTANT_BRACKET, "<") == expected
@@ -64,16 +64,20 @@ pub(super) fn call_preserving_bracket_marks(
             }
         }
     }
-    sanitize_bracket_marks(&result, budget)
+    sanitize_forged_angle_bracket_marks(&result, budget)
 }
 
-fn replace_bracket_marks(value: &Value, replacement: &str, budget: &Budget) -> Result<Value, String> {
-    if !value.has_constant_bracket() {
+fn replace_trusted_angle_bracket_marks(
+    value: &Value,
+    replacement: &str,
+    budget: &Budget,
+) -> Result<Value, String> {
+    if !value.has_bracket_from_template_constant() {
         return Ok(value.clone());
     }
 
-    budget.charge_steps(1 + value.approximate_size() / 8)?;
-    let replace_in = |value: &Value| replace_bracket_marks(value, replacement, budget);
+    budget.charge_template_execution_steps(1 + value.approximate_size() / 8)?;
+    let replace_in = |value: &Value| replace_trusted_angle_bracket_marks(value, replacement, budget);
     Ok(match value {
         Value::Text(text) => text.replace(CONSTANT_BRACKET, replacement).into(),
         Value::Markup(kind, text) => Value::Markup(*kind, text.replace(CONSTANT_BRACKET, replacement).into()),

@@ -47,7 +47,7 @@ impl<'a> Exec<'a> {
         command: &'a Command,
         piped: Option<Value>,
     ) -> ExecResult<Value> {
-        self.charge_step_budget(frame, 1)?;
+        self.consume_template_step_budget(frame, 1)?;
         let word = &command.0[0];
         let arguments = &command.0[1..];
 
@@ -104,7 +104,7 @@ impl<'a> Exec<'a> {
             WordKind::Nil => Ok(Value::Nil),
             WordKind::Bool(flag) => Ok(Value::Bool(*flag)),
             WordKind::Text { value, .. } if matches!(self.mode, Mode::Escaped(_)) => {
-                Ok(constants::mark_angle_brackets(value))
+                Ok(constants::mark_angle_brackets_as_trusted(value))
             }
             WordKind::Text { value, .. } => Ok(Value::Text(value.clone())),
             WordKind::Number(number) => match &number.value {
@@ -143,7 +143,8 @@ impl<'a> Exec<'a> {
         (arguments, piped): Arguments<'a>,
     ) -> ExecResult<Value> {
         let mut arguments = (arguments, piped);
-        // Whether the receiver is an element of a `map[string]interface {}`, which error messages show.
+        // Whether `receiver`, the value whose field is read next, is an element of a
+        // `map[string]interface {}`. Go's error messages show that type.
         let mut is_boxed = false;
         for (index, name) in names.iter().enumerate() {
             if is_boxed && matches!(receiver, Value::Nil) {
@@ -183,7 +184,7 @@ impl<'a> Exec<'a> {
             )?;
             values.insert(0, receiver.clone());
             return self
-                .call_with_limits(frame, name, ErrorNode::Word(word), &values, &|args| {
+                .call_template_function_with_limits(frame, name, ErrorNode::Word(word), &values, &|args| {
                     method(&args[0], &args[1..])
                 })
                 .map(Some);
@@ -199,10 +200,10 @@ impl<'a> Exec<'a> {
             Value::Map(_) if has_arguments => {
                 frame.error_at_current_node(format!("{name} is not a method but has arguments"))
             }
-            Value::Map(map) => {
-                Ok(Some(map.entries.get(name).cloned().unwrap_or_else(|| missing_key_value(map.kind))))
-            }
-            _ => match receiver.field(name) {
+            Value::Map(map) => Ok(Some(
+                map.entries.get(name).cloned().unwrap_or_else(|| zero_value_for_missing_key(map.kind)),
+            )),
+            _ => match receiver.get_struct_field(name) {
                 Some(_) if has_arguments => frame
                     .error_at_current_node(format!("{name} has arguments but cannot be invoked as function")),
                 field => Ok(field.cloned()),
@@ -228,14 +229,23 @@ impl<'a> Exec<'a> {
         }
 
         let values = self.eval_arguments(frame, dot, name, signature, arguments, piped)?;
-        self.charge_step_budget(frame, 1 + values.iter().map(Value::approximate_size).sum::<u64>() / 16)?;
+        self.consume_template_step_budget(
+            frame,
+            1 + values.iter().map(Value::approximate_size).sum::<u64>() / 16,
+        )?;
         let functions = self.functions;
         let budget = self.budget;
-        self.call_with_limits(frame, name, node, &values, &|values| match custom_signature {
-            Some(_) => functions.call_function(name, values, budget),
-            None if name == "call" => Err(builtins::call_error(arguments.first(), &values[0])),
-            None => builtins::call_builtin(name, values),
-        })
+        self.call_template_function_with_limits(
+            frame,
+            name,
+            node,
+            &values,
+            &|values| match custom_signature {
+                Some(_) => functions.call_function(name, values, budget),
+                None if name == "call" => Err(builtins::call_error(arguments.first(), &values[0])),
+                None => builtins::call_builtin(name, values),
+            },
+        )
     }
 
     /// Evaluates `and` or `or`, stopping at the first argument that decides the result.
@@ -265,7 +275,7 @@ impl<'a> Exec<'a> {
 
     /// Calls a template function or method, and checks its result against the limits on text
     /// length, nesting depth and steps.
-    fn call_with_limits(
+    fn call_template_function_with_limits(
         &self,
         frame: &mut Frame<'a>,
         name: &str,
@@ -274,7 +284,9 @@ impl<'a> Exec<'a> {
         function: &constants::Function<'_>,
     ) -> ExecResult<Value> {
         let result = match self.mode {
-            Mode::Escaped(_) => constants::call_preserving_bracket_marks(function, arguments, self.budget),
+            Mode::Escaped(_) => {
+                constants::call_preserving_trusted_angle_brackets(function, arguments, self.budget)
+            }
             Mode::Text | Mode::Html => function(arguments),
         };
 
@@ -291,7 +303,7 @@ impl<'a> Exec<'a> {
 
         match result {
             Ok(value) => {
-                self.charge_step_budget(frame, value.approximate_size() / 16)?;
+                self.consume_template_step_budget(frame, value.approximate_size() / 16)?;
                 Ok(value)
             }
             Err(message) => {
@@ -396,6 +408,6 @@ fn check_argument_type(frame: &Frame<'_>, value: Value, param: Param) -> ExecRes
 }
 
 /// Returns the value of a missing map key, as with Go's option `missingkey=zero`.
-pub(super) fn missing_key_value(kind: &crate::Kind) -> Value {
-    if kind.has_string_elements { Value::text("") } else { Value::Nil }
+pub(super) fn zero_value_for_missing_key(kind: &crate::Kind) -> Value {
+    if kind.has_string_elements { Value::new_text("") } else { Value::Nil }
 }

@@ -74,14 +74,16 @@ impl Frame<'_> {
 }
 
 impl<'a> Exec<'a> {
-    pub(super) fn execute_tree(&mut self, tree: &'a Tree, data: &Value) -> ExecResult<()> {
+    pub(super) fn execute_template_tree(&mut self, tree: &'a Tree, data: &Value) -> ExecResult<()> {
         let mut frame =
             Frame { tree, variables: vec![("$", data.clone())], current_node: ErrorNode::Unknown };
-        self.execute_nodes(&mut frame, data, &tree.root).map(drop)
+        self.execute_template_nodes(&mut frame, data, &tree.root).map(drop)
     }
 
-    pub(super) fn charge_step_budget(&self, frame: &Frame<'a>, steps: u64) -> ExecResult<()> {
-        self.budget.charge_steps(steps).or_else(|message| frame.error_at_current_node(message))
+    pub(super) fn consume_template_step_budget(&self, frame: &Frame<'a>, steps: u64) -> ExecResult<()> {
+        self.budget
+            .charge_template_execution_steps(steps)
+            .or_else(|message| frame.error_at_current_node(message))
     }
 
     pub(super) fn enter_nesting_level(&mut self, frame: &Frame<'a>) -> ExecResult<()> {
@@ -89,10 +91,10 @@ impl<'a> Exec<'a> {
         if self.depth > MAX_DEPTH {
             return frame.error_at_current_node(format!("exceeded maximum template depth ({MAX_DEPTH})"));
         }
-        self.charge_step_budget(frame, 1)
+        self.consume_template_step_budget(frame, 1)
     }
 
-    fn execute_nodes(
+    fn execute_template_nodes(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
@@ -102,7 +104,7 @@ impl<'a> Exec<'a> {
 
         let mut flow = ControlFlow::Next;
         for node in nodes {
-            flow = self.execute_node(frame, dot, node)?;
+            flow = self.execute_template_node(frame, dot, node)?;
             if flow != ControlFlow::Next {
                 break;
             }
@@ -112,24 +114,24 @@ impl<'a> Exec<'a> {
         Ok(flow)
     }
 
-    fn execute_node(
+    fn execute_template_node(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
         node: &'a Node,
     ) -> ExecResult<ControlFlow> {
-        self.charge_step_budget(frame, 1)?;
+        self.consume_template_step_budget(frame, 1)?;
         match node {
             Node::Text(text) => self.write_output(frame, text)?,
-            Node::Action(pipe) => self.execute_action(frame, dot, pipe, &[])?,
-            Node::Escaped(pipe, escapers) => self.execute_action(frame, dot, pipe, escapers)?,
+            Node::Action(pipe) => self.execute_template_action(frame, dot, pipe, &[])?,
+            Node::Escaped(pipe, escapers) => self.execute_template_action(frame, dot, pipe, escapers)?,
             Node::Break(_) => return Ok(ControlFlow::Break),
             Node::Continue(_) => return Ok(ControlFlow::Continue),
             Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
                 let scope = frame.variables.len();
                 let flow = match node {
-                    Node::Range(_) => self.execute_range(frame, dot, branch),
-                    _ => self.execute_conditional(frame, dot, branch, matches!(node, Node::With(_))),
+                    Node::Range(_) => self.execute_range_action(frame, dot, branch),
+                    _ => self.execute_if_or_with_action(frame, dot, branch, matches!(node, Node::With(_))),
                 };
                 frame.variables.truncate(scope);
                 return flow;
@@ -142,7 +144,7 @@ impl<'a> Exec<'a> {
                 self.enter_nesting_level(frame)?;
                 let data =
                     pipe.as_ref().map_or(Ok(Value::Nil), |pipe| self.eval_pipeline(frame, dot, pipe))?;
-                self.execute_tree(tree, &data)?;
+                self.execute_template_tree(tree, &data)?;
                 self.depth -= 1;
             }
         }
@@ -158,7 +160,7 @@ impl<'a> Exec<'a> {
         Ok(())
     }
 
-    fn execute_action(
+    fn execute_template_action(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
@@ -171,9 +173,9 @@ impl<'a> Exec<'a> {
         }
 
         frame.current_node = ErrorNode::Action(pipe);
-        // Charge the budget for the size of the value now: an escaper may drop a long value from
-        // the output, but still takes time to read it.
-        self.charge_step_budget(frame, value.approximate_size() / 16)?;
+        // Charge the template's step budget for the size of the value now: an escaper may drop a
+        // long value from the output, but still takes time to read it.
+        self.consume_template_step_budget(frame, value.approximate_size() / 16)?;
         for escaper in escapers {
             value = escaper.escape_value(&value).into();
         }
@@ -184,7 +186,7 @@ impl<'a> Exec<'a> {
             (_, Some(text)) => text,
             (_, None) => {
                 formatted = format_value(&value);
-                self.charge_step_budget(frame, formatted.len() as u64 / 16)?;
+                self.consume_template_step_budget(frame, formatted.len() as u64 / 16)?;
                 &formatted
             }
         };
@@ -198,7 +200,7 @@ impl<'a> Exec<'a> {
     }
 
     /// Executes an `{{if}}` or a `{{with}}` action.
-    fn execute_conditional(
+    fn execute_if_or_with_action(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
@@ -208,13 +210,13 @@ impl<'a> Exec<'a> {
         for (pipe, list) in &branch.arms {
             let value = self.eval_pipeline(frame, dot, pipe)?;
             if value.is_truthy() {
-                return self.execute_nodes(frame, if sets_dot { &value } else { dot }, list);
+                return self.execute_template_nodes(frame, if sets_dot { &value } else { dot }, list);
             }
         }
-        self.execute_nodes(frame, dot, &branch.otherwise)
+        self.execute_template_nodes(frame, dot, &branch.otherwise)
     }
 
-    fn execute_range(
+    fn execute_range_action(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
@@ -240,8 +242,8 @@ impl<'a> Exec<'a> {
                 }
             }
 
-            self.charge_step_budget(frame, 1)?;
-            let flow = self.execute_nodes(frame, &element, list)?;
+            self.consume_template_step_budget(frame, 1)?;
+            let flow = self.execute_template_nodes(frame, &element, list)?;
             frame.variables.truncate(scope);
             if flow == ControlFlow::Break {
                 break;
@@ -249,7 +251,7 @@ impl<'a> Exec<'a> {
         }
 
         // In Go, a `break` in the `else` of a range ends only that range.
-        if is_empty && self.execute_nodes(frame, dot, &branch.otherwise)? == ControlFlow::Continue {
+        if is_empty && self.execute_template_nodes(frame, dot, &branch.otherwise)? == ControlFlow::Continue {
             return Ok(ControlFlow::Continue);
         }
         Ok(ControlFlow::Next)
@@ -265,7 +267,7 @@ fn range_elements(
         (Value::Nil, _) => Box::new(std::iter::empty()),
         (Value::List(list), _) => Box::new((0..).map(Value::Int).zip(list.items.iter().cloned())),
         (Value::Map(map), _) => {
-            Box::new(map.entries.iter().map(|(key, item)| (Value::text(key), item.clone())))
+            Box::new(map.entries.iter().map(|(key, item)| (Value::new_text(key), item.clone())))
         }
         (_, None) => return Err(format!("range can't iterate over {}", format_value(value))),
         _ if variable_count > 1 => {

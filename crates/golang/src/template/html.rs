@@ -91,7 +91,7 @@ struct Rewriter<'a> {
 }
 
 impl<'a> Rewriter<'a> {
-    fn error_at(&self, offset: usize, message: String) -> Box<EscapeError> {
+    fn escape_error_at_offset(&self, offset: usize, message: String) -> Box<EscapeError> {
         Box::new(EscapeError {
             position: Some(self.tree.source.format_position(offset)),
             line: None,
@@ -113,11 +113,11 @@ impl<'a> Rewriter<'a> {
         let count = self.trees.len();
         let mut assumed = start.clone();
 
-        // Assume that a recursive call leaves the context unchanged. If it does not, retry once
-        // with the resulting context.
+        // Assume that a recursive template call leaves the HTML context unchanged. If it does not,
+        // retry once with the resulting context.
         for _ in 0..2 {
             self.visited.insert(name.to_owned(), (assumed.clone(), false));
-            let (root, end) = self.rewrite_nodes(assumed.clone(), &tree.root)?;
+            let (root, end) = self.escape_template_nodes(assumed.clone(), &tree.root)?;
             if end == assumed || self.visited.get(name).is_some_and(|(_, is_recursive)| !is_recursive) {
                 self.trees.push(Tree { name: name.to_owned(), source: Arc::clone(&tree.source), root });
                 self.tree = caller;
@@ -131,7 +131,7 @@ impl<'a> Rewriter<'a> {
 
     /// Rewrites the template that is called at `offset` for the current HTML context, and returns
     /// the name of the rewritten copy.
-    fn rewrite_template_call(
+    fn escape_called_template(
         &mut self,
         context: &mut Context,
         name: &str,
@@ -143,10 +143,9 @@ impl<'a> Rewriter<'a> {
             // starts.
             (*context, *called_again) = (start.clone(), true);
         } else {
-            let tree = self
-                .library
-                .find_template(name)
-                .ok_or_else(|| self.error_at(offset, format!("no such template {}", quote(name))))?;
+            let tree = self.library.find_template(name).ok_or_else(|| {
+                self.escape_error_at_offset(offset, format!("no such template {}", quote(name)))
+            })?;
             self.depth += 1;
             *context = self.rewrite_template(tree, &mangled, context)?;
             self.depth -= 1;
@@ -154,7 +153,7 @@ impl<'a> Rewriter<'a> {
         Ok(mangled)
     }
 
-    fn rewrite_nodes(
+    fn escape_template_nodes(
         &mut self,
         mut context: Context,
         nodes: &'a [Node],
@@ -166,7 +165,7 @@ impl<'a> Rewriter<'a> {
 
         let mut rewritten = Vec::with_capacity(nodes.len());
         for node in nodes {
-            rewritten.push(self.rewrite_node(&mut context, node)?);
+            rewritten.push(self.escape_template_node(&mut context, node)?);
             if context.state == State::Dead {
                 break;
             }
@@ -176,48 +175,52 @@ impl<'a> Rewriter<'a> {
         Ok((rewritten, context))
     }
 
-    fn rewrite_node(&mut self, context: &mut Context, node: &'a Node) -> RewriteResult<Node> {
+    fn escape_template_node(&mut self, context: &mut Context, node: &'a Node) -> RewriteResult<Node> {
         // Charge the budget for every node: a `range` body is visited twice, so the work doubles
         // with each level of nesting.
         let size = if let Node::Text(text) = node { text.len() / 4 } else { 0 };
-        self.budget.charge_steps((10 + size + context.braces.len()) as u64).map_err(EscapeError::new)?;
+        self.budget
+            .charge_template_execution_steps((10 + size + context.braces.len()) as u64)
+            .map_err(EscapeError::new)?;
 
         match node {
             Node::Text(text) => {
                 text::rewrite_text_node(context, text).map(Node::Text).map_err(EscapeError::new)
             }
-            Node::Action(pipe) | Node::Escaped(pipe, _) => self.rewrite_action(context, pipe),
-            Node::If(branch) => self.rewrite_conditional(context, branch, "if").map(Node::If),
-            Node::With(branch) => self.rewrite_conditional(context, branch, "with").map(Node::With),
-            Node::Range(branch) => self.rewrite_range(context, branch).map(Node::Range),
+            Node::Action(pipe) | Node::Escaped(pipe, _) => {
+                self.add_escapers_to_template_action(context, pipe)
+            }
+            Node::If(branch) => self.escape_if_or_with_block(context, branch, "if").map(Node::If),
+            Node::With(branch) => self.escape_if_or_with_block(context, branch, "with").map(Node::With),
+            Node::Range(branch) => self.escape_range_block(context, branch).map(Node::Range),
             Node::Template { offset, name, pipe } => self
-                .rewrite_template_call(context, name, *offset)
+                .escape_called_template(context, name, *offset)
                 .map(|name| Node::Template { offset: *offset, name, pipe: pipe.clone() }),
             Node::Break(offset) | Node::Continue(offset) => {
                 let is_break = matches!(node, Node::Break(_));
-                let before = std::mem::replace(context, Context::from_state(State::Dead));
+                let before = std::mem::replace(context, Context::from_parser_state(State::Dead));
                 self.loop_exits.push((before, *offset, if is_break { "break" } else { "continue" }));
                 Ok(if is_break { Node::Break(*offset) } else { Node::Continue(*offset) })
             }
         }
     }
 
-    fn join_branch_contexts(
+    fn merge_html_contexts_of_branches(
         &self,
         first: &Context,
         second: &Context,
         offset: usize,
         keyword: &str,
     ) -> RewriteResult<Context> {
-        first.join_with_branch(second).ok_or_else(|| {
-            self.error_at(
+        first.merge_with_branch_html_context(second).ok_or_else(|| {
+            self.escape_error_at_offset(
                 offset,
                 format!("{{{{{keyword}}}}} branches end in different contexts: {first}, {second}"),
             )
         })
     }
 
-    fn rewrite_conditional(
+    fn escape_if_or_with_block(
         &mut self,
         context: &mut Context,
         branch: &'a Branch,
@@ -226,31 +229,31 @@ impl<'a> Rewriter<'a> {
         let mut arms = Vec::new();
         let mut ends = Vec::new();
         for (pipe, list) in &branch.arms {
-            let (list, end) = self.rewrite_nodes(context.clone(), list)?;
+            let (list, end) = self.escape_template_nodes(context.clone(), list)?;
             arms.push((pipe.clone(), list));
             ends.push((end, pipe.offset));
         }
 
         let otherwise;
-        (otherwise, *context) = self.rewrite_nodes(context.clone(), &branch.otherwise)?;
+        (otherwise, *context) = self.escape_template_nodes(context.clone(), &branch.otherwise)?;
         for (end, offset) in ends.iter().rev() {
-            *context = self.join_branch_contexts(end, context, *offset, keyword)?;
+            *context = self.merge_html_contexts_of_branches(end, context, *offset, keyword)?;
         }
         Ok(Branch { arms, otherwise })
     }
 
-    fn rewrite_range(&mut self, context: &mut Context, branch: &'a Branch) -> RewriteResult<Branch> {
+    fn escape_range_block(&mut self, context: &mut Context, branch: &'a Branch) -> RewriteResult<Branch> {
         let (pipe, body) = &branch.arms[0];
         let outer_exits = self.loop_exits.len();
-        let (list, end) = self.rewrite_nodes(context.clone(), body)?;
-        let end = self.join_loop_exit_contexts(end, outer_exits)?;
+        let (list, end) = self.escape_template_nodes(context.clone(), body)?;
+        let end = self.merge_break_and_continue_contexts(end, outer_exits)?;
 
         // Check that the loop body can also be escaped when it starts in the context in which the
         // previous iteration ends.
         let count = self.trees.len();
         let reentry_end = self
-            .rewrite_nodes(end.clone(), body)
-            .and_then(|(_, again)| self.join_branch_contexts(&end, &again, pipe.offset, "range"));
+            .escape_template_nodes(end.clone(), body)
+            .and_then(|(_, again)| self.merge_html_contexts_of_branches(&end, &again, pipe.offset, "range"));
         let end = reentry_end.map_err(|mut error| {
             error.line = Some(self.tree.source.text[..pipe.offset].matches('\n').count() + 1);
             error.message.insert_str(0, "on range loop re-entry: ");
@@ -258,16 +261,16 @@ impl<'a> Rewriter<'a> {
         })?;
 
         self.truncate_rewritten_templates(count);
-        let end = self.join_loop_exit_contexts(end, outer_exits)?;
-        let (otherwise, skipped) = self.rewrite_nodes(context.clone(), &branch.otherwise)?;
-        *context = self.join_branch_contexts(&end, &skipped, pipe.offset, "range")?;
+        let end = self.merge_break_and_continue_contexts(end, outer_exits)?;
+        let (otherwise, skipped) = self.escape_template_nodes(context.clone(), &branch.otherwise)?;
+        *context = self.merge_html_contexts_of_branches(&end, &skipped, pipe.offset, "range")?;
         Ok(Branch { arms: vec![(pipe.clone(), list)], otherwise })
     }
 
     /// Merges the context at the end of a `range` body with the contexts of its `break` and
     /// `continue` actions. The first `outer_exit_count` entries of `loop_exits` belong to enclosing
     /// loops.
-    fn join_loop_exit_contexts(
+    fn merge_break_and_continue_contexts(
         &mut self,
         mut end: Context,
         outer_exit_count: usize,
@@ -275,21 +278,23 @@ impl<'a> Rewriter<'a> {
         let mut exits = self.loop_exits.split_off(outer_exit_count);
         exits.sort_by_key(|(_, _, keyword)| *keyword);
         for (context, offset, keyword) in exits {
-            end = self.join_branch_contexts(&end, &context, offset, "range").map_err(|mut error| {
-                error.message.insert_str(0, &format!("at range loop {keyword}: "));
-                error
-            })?;
+            end = self.merge_html_contexts_of_branches(&end, &context, offset, "range").map_err(
+                |mut error| {
+                    error.message.insert_str(0, &format!("at range loop {keyword}: "));
+                    error
+                },
+            )?;
         }
         Ok(end)
     }
 
-    fn rewrite_action(&self, context: &mut Context, pipe: &Pipe) -> RewriteResult<Node> {
+    fn add_escapers_to_template_action(&self, context: &mut Context, pipe: &Pipe) -> RewriteResult<Node> {
         let mut pipe = pipe.clone();
         if !pipe.declared.is_empty() {
             return Ok(Node::Action(pipe));
         }
 
-        *context = context.context_for_action_output();
+        *context = context.html_context_for_action_output();
         let mut explicit_escaper = None;
         for (index, command) in pipe.commands.iter().enumerate() {
             let WordKind::Function(name) = &command.0[0].kind else { continue };
@@ -300,15 +305,15 @@ impl<'a> Rewriter<'a> {
             };
             let in_unquoted_attribute = context.state == State::Attr && context.delim == Delim::SpaceOrTagEnd;
             if index + 1 < pipe.commands.len() || in_unquoted_attribute && name == "html" {
-                return Err(self.error_at(
+                return Err(self.escape_error_at_offset(
                     pipe.offset,
                     format!("predefined escaper {} disallowed in template", quote(name)),
                 ));
             }
         }
 
-        let Some(mut escapers) = escapers_for_context(context) else {
-            return Err(self.error_at(
+        let Some(mut escapers) = select_escapers_for_html_context(context) else {
+            return Err(self.escape_error_at_offset(
                 pipe.offset,
                 format!("{{{{{pipe}}}}} appears in an ambiguous context within a URL"),
             ));
@@ -317,7 +322,7 @@ impl<'a> Rewriter<'a> {
         // A final `html` or `urlquery` takes the place of the equivalent escaper, so that nothing is escaped twice.
         if let Some(explicit) = explicit_escaper.filter(|_| !escapers.is_empty()) {
             let equivalent =
-                escapers.iter().position(|escaper| escaper.equivalent_builtin() == Some(explicit));
+                escapers.iter().position(|escaper| escaper.equivalent_builtin_escaper() == Some(explicit));
             match pipe.commands.as_mut_slice() {
                 [only] => only.0[0].kind = WordKind::Function("print".into()),
                 _ if equivalent.is_some() => drop(pipe.commands.pop()),
@@ -332,9 +337,9 @@ impl<'a> Rewriter<'a> {
     }
 }
 
-/// Returns the escapers for an action, and advances `context` past it. Returns `None` if the action
-/// is in an unknown part of a URL.
-fn escapers_for_context(context: &mut Context) -> Option<Vec<Escaper>> {
+/// Returns the escapers for a template action (`{{…}}`), and advances the HTML `context` past it.
+/// Returns `None` if the action is in an unknown part of a URL.
+fn select_escapers_for_html_context(context: &mut Context) -> Option<Vec<Escaper>> {
     let mut escapers = match context.state {
         State::Url | State::CssString(_) | State::CssUrl(_) => {
             let in_string = matches!(context.state, State::CssString(_));

@@ -16,7 +16,7 @@ pub(super) fn find_method(receiver: &Value, name: &str) -> Option<(&'static [Par
         }
         Value::Time(_) => TIME_METHODS,
         Value::Duration(_) => DURATION_METHODS,
-        other => other.kind()?.methods,
+        other => other.go_type()?.methods,
     };
     table.iter().find(|(method_name, ..)| *method_name == name).map(|(_, params, method)| (*params, *method))
 }
@@ -99,11 +99,11 @@ static TIME_METHODS: MethodTable = &[
         Ok(Value::Time(as_time(t).add_date(as_int(&args[0]), as_int(&args[1]), as_int(&args[2]))))
     }),
     ("Truncate", &[Param::Duration], |t, args| {
-        Ok(Value::Time(as_time(t).add_nanos(-as_time(t).nanos_past_multiple(as_int(&args[0])))))
+        Ok(Value::Time(as_time(t).add_nanos(-as_time(t).truncation_remainder_nanos(as_int(&args[0])))))
     }),
     ("Round", &[Param::Duration], |t, args| {
         let unit = as_int(&args[0]).max(1);
-        let rest = as_time(t).nanos_past_multiple(unit);
+        let rest = as_time(t).truncation_remainder_nanos(unit);
         Ok(Value::Time(as_time(t).add_nanos(if rest < unit - rest { -rest } else { unit - rest })))
     }),
     ("MarshalText", &[], |t, _| Ok(Value::from_bytes(marshal_rfc3339(t, "MarshalText")?.bytes()))),

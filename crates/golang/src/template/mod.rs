@@ -63,7 +63,7 @@ impl Budget {
     }
 
     /// Subtracts `steps` from the template execution's budget. Fails if not enough steps remain.
-    pub fn charge_steps(&self, steps: u64) -> Result<(), String> {
+    pub fn charge_template_execution_steps(&self, steps: u64) -> Result<(), String> {
         match self.remaining_steps.get().checked_sub(steps) {
             Some(left) => {
                 self.remaining_steps.set(left);
@@ -130,7 +130,9 @@ impl Param {
             Self::Time => matches!(value, Value::Time(_)),
             Self::Duration => matches!(value, Value::Duration(_)),
             Self::Location => matches!(value, Value::Location(_)),
-            Self::Of(kind) => value.kind().is_some_and(|k| k.name == kind.name || k.underlying == kind.name),
+            Self::Of(kind) => {
+                value.go_type().is_some_and(|k| k.name == kind.name || k.underlying == kind.name)
+            }
         }
     }
 }
@@ -210,13 +212,14 @@ impl<'a> Library<'a> {
                 (Library { local: &escaped, shared: &escaped }, &escaped[name], data)
             }
             Mode::Escaped(_) => {
-                cleaned = constants::sanitize_bracket_marks(data, budget).map_err(TemplateError)?;
+                cleaned =
+                    constants::sanitize_forged_angle_bracket_marks(data, budget).map_err(TemplateError)?;
                 (self, root, &cleaned)
             }
         };
 
         exec::Exec { library, functions, budget, mode, out, depth: 0 }
-            .execute_tree(root, data)
+            .execute_template_tree(root, data)
             .map_err(|error| *error)
     }
 }

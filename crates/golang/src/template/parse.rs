@@ -32,7 +32,7 @@ pub(super) fn parse_templates(
         action_line: 0,
     };
 
-    let root = parser.parse_top_level()?;
+    let root = parser.parse_top_level_template_nodes()?;
     parser.register_template(Tree { name: name.into(), source, root })?;
     Ok(parser.trees)
 }
@@ -75,23 +75,23 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn peek(&mut self) -> &Token {
+    fn peek_token(&mut self) -> &Token {
         let index = self.next.min(self.tokens.len() - 1);
         self.furthest_peeked = self.furthest_peeked.max(index);
         &self.tokens[index]
     }
 
     fn next_token(&mut self) -> Token {
-        let token = self.peek().clone();
+        let token = self.peek_token().clone();
         self.next += 1;
         token
     }
 
     fn skip_space(&mut self) -> &Token {
-        while self.peek().kind == Kind::Space {
+        while self.peek_token().kind == Kind::Space {
             self.next += 1;
         }
-        self.peek()
+        self.peek_token()
     }
 
     fn next_non_space_token(&mut self) -> Token {
@@ -145,14 +145,14 @@ impl Parser<'_> {
         }
     }
 
-    fn parse_top_level(&mut self) -> ParseResult<Vec<Node>> {
+    fn parse_top_level_template_nodes(&mut self) -> ParseResult<Vec<Node>> {
         let mut nodes = Vec::new();
-        while self.peek().kind != Kind::Eof {
+        while self.peek_token().kind != Kind::Eof {
             let start = self.next;
             if self.next_token().kind == Kind::LeftDelim {
                 let word = self.next_non_space_token();
                 if word.kind == Kind::Keyword && word.text == "define" {
-                    self.parse_definition()?;
+                    self.parse_define_action()?;
                     continue;
                 }
             }
@@ -166,7 +166,7 @@ impl Parser<'_> {
         Ok(nodes)
     }
 
-    fn parse_definition(&mut self) -> ParseResult<()> {
+    fn parse_define_action(&mut self) -> ParseResult<()> {
         const CONTEXT: &str = "define clause";
         let name = self.parse_template_name(CONTEXT)?;
         self.expect_token(Kind::RightDelim, CONTEXT)?;
@@ -231,9 +231,9 @@ impl Parser<'_> {
 
         self.next += 1;
         let node = match token.text.as_str() {
-            "if" => Node::If(self.parse_branch("if")?),
-            "with" => Node::With(self.parse_branch("with")?),
-            "range" => Node::Range(self.parse_branch("range")?),
+            "if" => Node::If(self.parse_if_with_or_range_block("if")?),
+            "with" => Node::With(self.parse_if_with_or_range_block("with")?),
+            "range" => Node::Range(self.parse_if_with_or_range_block("range")?),
             "end" => {
                 self.expect_token(Kind::RightDelim, "end")?;
                 return Ok(Item::End(ListEnd::End));
@@ -282,7 +282,7 @@ impl Parser<'_> {
         Ok(Item::Node(node))
     }
 
-    fn parse_branch(&mut self, keyword: &'static str) -> ParseResult<Branch> {
+    fn parse_if_with_or_range_block(&mut self, keyword: &'static str) -> ParseResult<Branch> {
         let scope = self.variables.len();
         let is_range = usize::from(keyword == "range");
         let mut arms = Vec::new();
@@ -366,7 +366,7 @@ impl Parser<'_> {
                 | Kind::Quoted
                 | Kind::Variable
                 | Kind::LeftParen => {
-                    let command = self.parse_command()?;
+                    let command = self.parse_pipeline_command()?;
                     pipe.commands.push(command);
                 }
                 _ => {
@@ -388,14 +388,14 @@ impl Parser<'_> {
         Ok(pipe)
     }
 
-    fn parse_command(&mut self) -> ParseResult<Command> {
+    fn parse_pipeline_command(&mut self) -> ParseResult<Command> {
         let mut words = Vec::new();
         loop {
             self.skip_space();
             if let Some(word) = self.parse_operand()? {
                 words.push(word);
             }
-            let token = self.peek().clone();
+            let token = self.peek_token().clone();
             match token.kind {
                 Kind::Space => self.next += 1,
                 Kind::RightDelim | Kind::RightParen => break,
@@ -417,14 +417,14 @@ impl Parser<'_> {
     }
 
     fn parse_operand(&mut self) -> ParseResult<Option<Word>> {
-        let Some(word) = self.parse_term()? else { return Ok(None) };
-        if self.peek().kind != Kind::Field {
+        let Some(word) = self.parse_operand_term()? else { return Ok(None) };
+        if self.peek_token().kind != Kind::Field {
             return Ok(Some(word));
         }
 
-        let offset = self.peek().offset;
+        let offset = self.peek_token().offset;
         let mut names = Vec::new();
-        while self.peek().kind == Kind::Field {
+        while self.peek_token().kind == Kind::Field {
             names.push(self.next_token().text[1..].to_owned());
         }
 
@@ -446,7 +446,7 @@ impl Parser<'_> {
         Ok(Some(Word { offset, kind }))
     }
 
-    fn parse_term(&mut self) -> ParseResult<Option<Word>> {
+    fn parse_operand_term(&mut self) -> ParseResult<Option<Word>> {
         let token = self.skip_space().clone();
         let kind = match token.kind {
             Kind::Identifier => {

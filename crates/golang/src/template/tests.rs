@@ -41,9 +41,9 @@ static KV: Kind = Kind {
     name: "main.KV",
     underlying: "map[string]string",
     methods: &[
-        ("Size", &[], |kv, _| Ok(Value::Int(kv.entries().map_or(0, BTreeMap::len) as i64))),
+        ("Size", &[], |kv, _| Ok(Value::Int(kv.as_map_entries().map_or(0, BTreeMap::len) as i64))),
         ("Without", &[Param::Text], |kv, args| {
-            let mut entries = kv.entries().cloned().unwrap_or_default();
+            let mut entries = kv.as_map_entries().cloned().unwrap_or_default();
             entries.remove(args[0].as_text().unwrap_or_default());
             Ok(Value::new_map(&KV, entries))
         }),
@@ -55,15 +55,15 @@ static ITEMS: Kind = Kind {
     name: "main.Items",
     underlying: "[]main.Item",
     methods: &[("Last", &[], |items, _| {
-        let last = items.items().and_then(<[Value]>::last).cloned();
+        let last = items.as_list_items().and_then(<[Value]>::last).cloned();
         Ok(Value::new_list(&SOME_ITEMS, last.into_iter().collect()))
     })],
     string_method: None,
     has_string_elements: false,
 };
-static SOME_ITEMS: Kind = Kind::without_methods("[]main.Item", false);
-static ITEM: Kind = Kind::without_methods("main.Item", false);
-static DATA: Kind = Kind::without_methods("*main.Data", false);
+static SOME_ITEMS: Kind = Kind::new_type_without_methods("[]main.Item", false);
+static ITEM: Kind = Kind::new_type_without_methods("main.Item", false);
+static DATA: Kind = Kind::new_type_without_methods("*main.Data", false);
 
 /// Returns the same data that `tests/oracle/main.go` passes to its templates.
 fn template_data() -> Value {
@@ -73,8 +73,8 @@ fn template_data() -> Value {
     let any = Value::any_list(vec![Value::Int(1), "s".into()]);
     let fields = vec![
         ("Name", "web".into()),
-        ("Labels", Value::string_map(&KV, [("job", "api"), ("a", "<b>")])),
-        ("Plain", Value::string_map(&STRING_MAP, [("x", "1")])),
+        ("Labels", Value::new_string_map(&KV, [("job", "api"), ("a", "<b>")])),
+        ("Plain", Value::new_string_map(&STRING_MAP, [("x", "1")])),
         ("Items", Value::new_list(&ITEMS, vec![item("one", 1.0), item("two", 2.5)])),
         ("N", Value::Int(3)),
         ("F", Value::Float(1_234_567.0)),
@@ -246,7 +246,7 @@ fn only_angle_brackets_from_template_constants_stay_unescaped() {
         assert_eq!(render_template(text, mode).as_deref(), Ok(expected), "{text}");
     }
 
-    let forged = Value::string_list(&crate::STRINGS, [format!("{CONSTANT_BRACKET}!here>")]);
+    let forged = Value::new_string_list(&crate::STRINGS, [format!("{CONSTANT_BRACKET}!here>")]);
     let budget = Budget::new(Limits::default());
     assert_eq!(
         Templates::default().parse_and_execute("", "{{.}}", &forged, &TestFunctions, mode, &budget).0,

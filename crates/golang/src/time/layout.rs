@@ -12,7 +12,7 @@ impl Time {
         let mut out = String::new();
         let civil = self.to_civil();
         let mut rest = layout;
-        while let Some((before, piece, after)) = next_layout_element(rest) {
+        while let Some((before, piece, after)) = find_next_time_layout_element(rest) {
             out.push_str(before);
             self.write_layout_element(&mut out, &civil, piece);
             rest = after;
@@ -180,15 +180,15 @@ const LAYOUT_ELEMENTS: &[(&str, LayoutElement)] = &[
 
 /// Finds the next element of `layout`. Returns the text before it, the element, and the text after
 /// it.
-pub(super) fn next_layout_element(layout: &str) -> Option<(&str, LayoutElement, &str)> {
+pub(super) fn find_next_time_layout_element(layout: &str) -> Option<(&str, LayoutElement, &str)> {
     layout.char_indices().find_map(|(offset, _)| {
         let rest = &layout[offset..];
-        let (piece, len) = leading_layout_element(rest)?;
+        let (piece, len) = parse_leading_time_layout_element(rest)?;
         Some((&layout[..offset], piece, &rest[len..]))
     })
 }
 
-fn leading_layout_element(rest: &str) -> Option<(LayoutElement, usize)> {
+fn parse_leading_time_layout_element(rest: &str) -> Option<(LayoutElement, usize)> {
     let lower_follows = |len: usize| rest[len..].starts_with(|c: char| c.is_ascii_lowercase());
     if let Some(point @ ('.' | ',')) = rest.chars().next() {
         let digit = rest.as_bytes().get(1).copied().filter(|b| matches!(b, b'0' | b'9'))?;

@@ -36,7 +36,7 @@ impl Zone {
         Self { name: name.to_owned(), rules, is_fixed: false, is_local: false }
     }
 
-    fn from_database(name: &str) -> Result<Self, String> {
+    fn from_tz_database(name: &str) -> Result<Self, String> {
         let rules = TimeZone::get(name).ok().filter(|rules| !rules.is_unknown());
         rules.map(|rules| Self::new(name, rules)).ok_or_else(|| format!("unknown time zone {name}"))
     }
@@ -56,7 +56,7 @@ fn load_local_zone(tz: Option<&str>, localtime: &Path) -> Result<Zone, String> {
         None | Some(LOCALTIME) => Zone::from_file("Local", localtime),
         Some("" | "UTC") => Ok(Zone::new("UTC", TimeZone::UTC)),
         Some(path) if path.starts_with('/') => Zone::from_file(path, Path::new(path)),
-        Some(name) => Zone::from_database(name),
+        Some(name) => Zone::from_tz_database(name),
     }
 }
 
@@ -80,7 +80,7 @@ impl Location {
         match name {
             "" | "UTC" => Ok(Self::UTC),
             "Local" => Ok(Self::local()),
-            _ => Zone::from_database(name).map(|zone| Self(Some(Arc::new(zone)))),
+            _ => Zone::from_tz_database(name).map(|zone| Self(Some(Arc::new(zone)))),
         }
     }
 

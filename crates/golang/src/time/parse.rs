@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::layout::{LayoutElement, NumericField, Pad, next_layout_element};
+use super::layout::{LayoutElement, NumericField, Pad, find_next_time_layout_element};
 use super::{DAYS, Location, MONTHS, Time, days_since_epoch};
 use crate::quote::quote;
 
@@ -28,7 +28,7 @@ impl Time {
         let mut parser = Parser { rest: text, ..Parser::default() };
         let mut remaining = layout;
         loop {
-            let next = next_layout_element(remaining);
+            let next = find_next_time_layout_element(remaining);
             let literal = next.map_or(remaining, |(before, ..)| before);
             parser.expect_literal(literal).map_err(|_| mismatch(parser.rest, literal))?;
             let Some((_, piece, after)) = next else { break };
@@ -41,7 +41,10 @@ impl Time {
             })?;
             // Accept fractional seconds in the input even if the layout has no element for them.
             if matches!(piece, LayoutElement::Number(NumericField::Second, _))
-                && !matches!(next_layout_element(after), Some((_, LayoutElement::Fraction { .. }, _)))
+                && !matches!(
+                    find_next_time_layout_element(after),
+                    Some((_, LayoutElement::Fraction { .. }, _))
+                )
             {
                 parser.parse_fractional_seconds(usize::MAX);
             }
@@ -134,7 +137,7 @@ impl<'a> Parser<'a> {
                 self.month = Some(self.parse_month_or_weekday_name(&MONTHS, piece == LayoutElement::Month)?)
             }
             LayoutElement::LongWeekday | LayoutElement::Weekday => {
-                drop(self.parse_month_or_weekday_name(&DAYS, piece == LayoutElement::Weekday)?)
+                self.parse_month_or_weekday_name(&DAYS, piece == LayoutElement::Weekday)?;
             }
             LayoutElement::Number(field, pad) => self.parse_numeric_field(field, pad)?,
             LayoutElement::AmPm(upper) => {

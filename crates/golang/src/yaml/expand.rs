@@ -41,9 +41,9 @@ const ACCUMULATING_KEYS: [&str; 23] = [
     "tls_config",
 ];
 
-pub(super) fn expand_document(document: &Document, version: Version) -> Result<Node, YamlError> {
+pub(super) fn build_yaml_document_tree(document: &Document, version: Version) -> Result<Node, YamlError> {
     Expander { nodes: &document.nodes, version, node_count: 0, aliased_node_count: 0, aliased_bytes: 0 }
-        .expand_node(0, 0, None)
+        .build_yaml_node_expanding_aliases(0, 0, None)
 }
 
 struct Expander<'a> {
@@ -57,34 +57,44 @@ struct Expander<'a> {
 impl Expander<'_> {
     /// Builds the tree for node `id`. `alias` is the position of the outermost alias that is being
     /// expanded.
-    fn expand_node(&mut self, id: Id, depth: usize, alias: Option<Mark>) -> Result<Node, YamlError> {
+    fn build_yaml_node_expanding_aliases(
+        &mut self,
+        id: Id,
+        depth: usize,
+        alias: Option<Mark>,
+    ) -> Result<Node, YamlError> {
         let (syntax, mark) = &self.nodes[id];
         if depth > MAX_DEPTH {
             return Err(max_depth_error(alias.unwrap_or(*mark)));
         }
         self.node_count += 1;
         if let Some(alias) = alias {
-            self.charge_aliased_node(syntax).map_err(|message| alias.error_at_position(message))?;
+            self.count_node_against_alias_limits(syntax)
+                .map_err(|message| alias.error_at_position(message))?;
         }
 
         let kind = match syntax {
-            Syntax::Alias(target) => self.expand_node(*target, depth, alias.or(Some(*mark)))?.kind,
+            Syntax::Alias(target) => {
+                self.build_yaml_node_expanding_aliases(*target, depth, alias.or(Some(*mark)))?.kind
+            }
             Syntax::Scalar { text, plain, tag } => resolve::resolve_scalar(text, *plain, *tag, self.version)
                 .map_err(|message| mark.error_at_position(message))?,
             Syntax::Sequence(items) => {
                 let mut list = Vec::with_capacity(items.len());
                 for item in items {
-                    list.push(self.expand_node(*item, depth + 1, alias)?);
+                    list.push(self.build_yaml_node_expanding_aliases(*item, depth + 1, alias)?);
                 }
                 Kind::List(list)
             }
-            Syntax::Mapping(pairs) => Kind::Map(self.expand_mapping(pairs, depth + 1, alias)?),
+            Syntax::Mapping(pairs) => {
+                Kind::Map(self.build_mapping_applying_merge_keys(pairs, depth + 1, alias)?)
+            }
             Syntax::Open => Kind::Null,
         };
         Ok(Node { kind, line: mark.line as u64 + 1, column: mark.column as u64 + 1 })
     }
 
-    fn charge_aliased_node(&mut self, syntax: &Syntax) -> Result<(), &'static str> {
+    fn count_node_against_alias_limits(&mut self, syntax: &Syntax) -> Result<(), &'static str> {
         self.aliased_node_count += 1;
         if let Syntax::Scalar { text, .. } = syntax {
             self.aliased_bytes += text.len();
@@ -109,7 +119,7 @@ impl Expander<'_> {
         }
     }
 
-    fn expand_mapping(
+    fn build_mapping_applying_merge_keys(
         &mut self,
         pairs: &[(Id, Id)],
         depth: usize,
@@ -122,10 +132,13 @@ impl Expander<'_> {
 
         for &(key, value) in pairs {
             if !self.is_merge_key(key) {
-                explicit.push((self.expand_node(key, depth, alias)?, self.expand_node(value, depth, alias)?));
+                explicit.push((
+                    self.build_yaml_node_expanding_aliases(key, depth, alias)?,
+                    self.build_yaml_node_expanding_aliases(value, depth, alias)?,
+                ));
                 continue;
             }
-            let node = self.expand_node(value, depth, alias)?;
+            let node = self.build_yaml_node_expanding_aliases(value, depth, alias)?;
             let sources = if let Kind::List(items) = node.kind { items } else { vec![node] };
             for source in sources.into_iter().rev() {
                 match source.kind {

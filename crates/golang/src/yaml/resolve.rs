@@ -30,7 +30,7 @@ pub(super) fn resolve_scalar(
             let bytes = crate::strings::go_base64_engine(&base64::alphabet::STANDARD)
                 .decode(text.replace(['\r', '\n'], ""));
             let bytes = bytes.map_err(|_| "!!binary value contains invalid base64 data")?;
-            Ok(Kind::Text(crate::strings::lossy_utf8(&bytes)))
+            Ok(Kind::Text(crate::strings::decode_utf8_lossy(&bytes)))
         }
     }
 }

@@ -14,7 +14,7 @@ impl Gap {
     /// Consumes the white space between two words of a scalar and folds it: a single line break
     /// becomes a space, and blanks around line breaks are dropped. A tab may not indent a line with
     /// content to less than `min_column`.
-    fn read_and_fold(cursor: &mut Cursor<'_>, min_column: usize) -> Result<Self, YamlError> {
+    fn read_and_fold_whitespace(cursor: &mut Cursor<'_>, min_column: usize) -> Result<Self, YamlError> {
         let blanks = cursor.take_while(is_blank);
         let Some(first) = cursor.take_line_break() else {
             return Ok(Self { text: blanks.to_owned(), has_break: false });
@@ -72,7 +72,7 @@ pub(super) fn read_plain_scalar(
 
         text.push_str(&gap.text);
         text.push_str(cursor.take_bytes(len));
-        gap = Gap::read_and_fold(cursor, min_column)?;
+        gap = Gap::read_and_fold_whitespace(cursor, min_column)?;
         if !in_flow && cursor.mark.column < min_column {
             break;
         }
@@ -105,7 +105,7 @@ pub(super) fn read_quoted_scalar(cursor: &mut Cursor<'_>, quote: char) -> Result
         } else if cursor.peek().is_none() {
             return Err(start.error_at_position("found unexpected end of stream"));
         } else {
-            text.push_str(&Gap::read_and_fold(cursor, 0)?.text);
+            text.push_str(&Gap::read_and_fold_whitespace(cursor, 0)?.text);
         }
     }
 }

@@ -48,7 +48,7 @@ pub(super) enum Token<'a> {
 /// key").
 #[derive(Clone, Copy)]
 struct KeyCandidate {
-    /// The index of the possible key's first token among all tokens of the YAML text.
+    /// The index, among all tokens of the YAML text, of the token that may start a mapping key.
     token_index: usize,
     mark: Mark,
     /// Whether the token is at the indentation of a block mapping, where only a key may be.
@@ -93,7 +93,7 @@ impl<'a> Scanner<'a> {
     /// Returns the next token without consuming it. Scans no further than necessary, so that errors
     /// in later documents do not matter.
     pub(super) fn peek(&mut self) -> ScanResult<(&Token<'a>, Mark)> {
-        while self.queue.is_empty() || self.next_token_may_start_key()? {
+        while self.queue.is_empty() || self.next_token_may_start_mapping_key()? {
             self.scan_next_token()?;
         }
         let (token, mark) = &self.queue[0];
@@ -101,7 +101,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns the next token, if it has already been scanned.
-    pub(super) fn peek_queued(&self) -> Option<&(Token<'a>, Mark)> {
+    pub(super) fn peek_queued_token(&self) -> Option<&(Token<'a>, Mark)> {
         self.queue.front()
     }
 
@@ -113,29 +113,29 @@ impl<'a> Scanner<'a> {
 
     /// Whether the next token may still turn out to start a mapping key, in which case a `Key`
     /// token is inserted before it.
-    fn next_token_may_start_key(&mut self) -> ScanResult<bool> {
+    fn next_token_may_start_mapping_key(&mut self) -> ScanResult<bool> {
         match self.candidates.iter().position(|candidate| {
             candidate.is_some_and(|candidate| candidate.token_index == self.consumed_tokens)
         }) {
-            Some(level) => Ok(self.current_key_candidate(level)?.is_some()),
+            Some(level) => Ok(self.possible_mapping_key(level)?.is_some()),
             None => Ok(false),
         }
     }
 
     /// Returns the token that may start a mapping key at flow nesting depth `level`. Discards it
     /// instead if the cursor is on a later line or more than [`MAX_KEY_COLUMNS`] past it.
-    fn current_key_candidate(&mut self, level: usize) -> ScanResult<Option<KeyCandidate>> {
+    fn possible_mapping_key(&mut self, level: usize) -> ScanResult<Option<KeyCandidate>> {
         let now = self.cursor.mark;
         let is_stale = |candidate: KeyCandidate| {
             candidate.mark.line < now.line || candidate.mark.column + MAX_KEY_COLUMNS < now.column
         };
         if self.candidates[level].is_some_and(is_stale) {
-            self.discard_key_candidate(level)?;
+            self.discard_possible_mapping_key(level)?;
         }
         Ok(self.candidates[level])
     }
 
-    fn discard_key_candidate(&mut self, level: usize) -> ScanResult {
+    fn discard_possible_mapping_key(&mut self, level: usize) -> ScanResult {
         match self.candidates[level].take() {
             Some(candidate) if candidate.required => {
                 Err(candidate.mark.error_at_position("could not find expected ':'"))
@@ -144,24 +144,24 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn flow_level(&self) -> usize {
+    fn flow_nesting_depth(&self) -> usize {
         self.candidates.len() - 1
     }
 
     /// Forgets the token that could have started a mapping key. Called before a token that cannot
     /// be part of a key.
-    fn end_key_candidate(&mut self, key_allowed: bool) -> ScanResult {
+    fn discard_innermost_possible_mapping_key(&mut self, key_allowed: bool) -> ScanResult {
         self.key_allowed = key_allowed;
-        self.discard_key_candidate(self.flow_level())
+        self.discard_possible_mapping_key(self.flow_nesting_depth())
     }
 
     /// Records the next token as the possible start of a mapping key, if a key is allowed at this
     /// position.
-    fn save_key_candidate(&mut self) -> ScanResult {
+    fn save_possible_mapping_key(&mut self) -> ScanResult {
         if self.key_allowed {
-            self.end_key_candidate(false)?;
+            self.discard_innermost_possible_mapping_key(false)?;
             let mark = self.cursor.mark;
-            let level = self.flow_level();
+            let level = self.flow_nesting_depth();
             let required = level == 0 && self.indents.last() == Some(&mark.column);
             self.candidates[level] =
                 Some(KeyCandidate { token_index: self.consumed_tokens + self.queue.len(), mark, required });
@@ -172,7 +172,7 @@ impl<'a> Scanner<'a> {
     /// Starts a block mapping or sequence at `mark`, if `mark` is indented further than the
     /// enclosing block collection.
     fn open_block_collection(&mut self, token: Token<'a>, mark: Mark, position: usize) {
-        if self.flow_level() == 0 && self.indents.last().is_none_or(|indent| *indent < mark.column) {
+        if self.flow_nesting_depth() == 0 && self.indents.last().is_none_or(|indent| *indent < mark.column) {
             self.indents.push(mark.column);
             self.queue.insert(position, (token, mark));
         }
@@ -181,15 +181,15 @@ impl<'a> Scanner<'a> {
     /// Ends the block collections that are indented further than `column`, or all of them if it is
     /// `None`.
     fn close_block_collections(&mut self, column: Option<usize>) {
-        while self.flow_level() == 0 && self.indents.last().copied() > column {
+        while self.flow_nesting_depth() == 0 && self.indents.last().copied() > column {
             self.indents.pop();
             self.queue.push_back((Token::BlockEnd, self.cursor.mark));
         }
     }
 
     /// Handles `-`, `?` or a `:` without a key before it, each of which may start a block collection.
-    fn handle_block_indicator(&mut self, collection: Token<'a>, description: &str) -> ScanResult {
-        if self.flow_level() == 0 && !self.key_allowed {
+    fn open_block_collection_at_indicator(&mut self, collection: Token<'a>, description: &str) -> ScanResult {
+        if self.flow_nesting_depth() == 0 && !self.key_allowed {
             return Err(self
                 .cursor
                 .mark
@@ -199,23 +199,26 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    fn skip_to_token(&mut self) {
+    fn skip_whitespace_and_comments(&mut self) {
         loop {
             self.cursor.take_while(|c| c == ' ');
             // A tab cannot indent a block collection.
-            if self.flow_level() > 0 || !self.key_allowed || self.cursor.is_rest_of_line_blank_or_comment() {
+            if self.flow_nesting_depth() > 0
+                || !self.key_allowed
+                || self.cursor.is_rest_of_line_blank_or_comment()
+            {
                 self.cursor.skip_blanks_and_comment();
             }
             if self.cursor.take_line_break().is_none() {
                 return;
             }
-            self.key_allowed |= self.flow_level() == 0;
+            self.key_allowed |= self.flow_nesting_depth() == 0;
         }
     }
 
     /// Scans the next token, which appends at least one token to the queue.
     fn scan_next_token(&mut self) -> ScanResult {
-        self.skip_to_token();
+        self.skip_whitespace_and_comments();
         let mark = self.cursor.mark;
         self.close_block_collections(Some(mark.column));
 
@@ -225,12 +228,13 @@ impl<'a> Scanner<'a> {
             }
             boundary => {
                 self.close_block_collections(None);
-                self.end_key_candidate(false)?;
+                self.discard_innermost_possible_mapping_key(false)?;
                 match boundary {
                     None => {
                         // No colon can follow at the end of the text, so discard the possible keys
                         // of all flow levels.
-                        (0..self.flow_level()).try_for_each(|level| self.discard_key_candidate(level))?;
+                        (0..self.flow_nesting_depth())
+                            .try_for_each(|level| self.discard_possible_mapping_key(level))?;
                         Token::StreamEnd
                     }
                     Some('%') => self.scan_directive()?,
@@ -245,43 +249,43 @@ impl<'a> Scanner<'a> {
 
     /// Scans the token that starts with `c` inside a document.
     fn scan_content_token(&mut self, c: char) -> ScanResult<Token<'a>> {
-        let in_flow = self.flow_level() > 0;
+        let in_flow = self.flow_nesting_depth() > 0;
         let is_standalone = starts_with_separator(&self.cursor.remaining_text()[c.len_utf8()..]);
         let indicator = match c {
             '[' | '{' => {
-                self.save_key_candidate()?;
+                self.save_possible_mapping_key()?;
                 self.candidates.push(None);
                 self.key_allowed = true;
-                if self.flow_level() > MAX_DEPTH {
+                if self.flow_nesting_depth() > MAX_DEPTH {
                     return Err(max_depth_error(self.cursor.mark));
                 }
                 if c == '[' { Token::FlowSequence } else { Token::FlowMapping }
             }
             ']' | '}' => {
-                self.end_key_candidate(false)?;
-                self.candidates.truncate(self.flow_level().max(1));
+                self.discard_innermost_possible_mapping_key(false)?;
+                self.candidates.truncate(self.flow_nesting_depth().max(1));
                 if c == ']' { Token::FlowSequenceEnd } else { Token::FlowMappingEnd }
             }
             ',' => {
-                self.end_key_candidate(true)?;
+                self.discard_innermost_possible_mapping_key(true)?;
                 Token::FlowEntry
             }
             '-' if is_standalone => {
-                self.handle_block_indicator(Token::BlockSequence, "block sequence entries")?;
-                self.end_key_candidate(true)?;
+                self.open_block_collection_at_indicator(Token::BlockSequence, "block sequence entries")?;
+                self.discard_innermost_possible_mapping_key(true)?;
                 Token::BlockEntry
             }
             '?' if is_standalone || in_flow => {
-                self.handle_block_indicator(Token::BlockMapping, "mapping keys")?;
-                self.end_key_candidate(!in_flow)?;
+                self.open_block_collection_at_indicator(Token::BlockMapping, "mapping keys")?;
+                self.discard_innermost_possible_mapping_key(!in_flow)?;
                 Token::Key
             }
             ':' if is_standalone || in_flow => {
-                self.handle_value_indicator()?;
+                self.insert_key_token_at_colon()?;
                 Token::Value
             }
             '|' | '>' if !in_flow => {
-                self.end_key_candidate(true)?;
+                self.discard_innermost_possible_mapping_key(true)?;
                 let text = scalar::read_block_scalar(&mut self.cursor, self.indents.last().copied())?;
                 return Ok(Token::Scalar { text, plain: false });
             }
@@ -295,17 +299,17 @@ impl<'a> Scanner<'a> {
                     .mark
                     .error_at_position("found character that cannot start any token"));
             }
-            _ => return self.scan_scalar_or_property(c),
+            _ => return self.scan_scalar_alias_anchor_or_tag(c),
         };
 
         self.cursor.take_bytes(1);
         Ok(indicator)
     }
 
-    fn handle_value_indicator(&mut self) -> ScanResult {
-        let level = self.flow_level();
-        let Some(key) = self.current_key_candidate(level)? else {
-            self.handle_block_indicator(Token::BlockMapping, "mapping values")?;
+    fn insert_key_token_at_colon(&mut self) -> ScanResult {
+        let level = self.flow_nesting_depth();
+        let Some(key) = self.possible_mapping_key(level)? else {
+            self.open_block_collection_at_indicator(Token::BlockMapping, "mapping values")?;
             self.key_allowed = level == 0;
             return Ok(());
         };
@@ -319,8 +323,8 @@ impl<'a> Scanner<'a> {
     }
 
     /// Scans an alias, an anchor, a tag, or a plain or quoted scalar.
-    fn scan_scalar_or_property(&mut self, c: char) -> ScanResult<Token<'a>> {
-        self.save_key_candidate()?;
+    fn scan_scalar_alias_anchor_or_tag(&mut self, c: char) -> ScanResult<Token<'a>> {
+        self.save_possible_mapping_key()?;
         Ok(match c {
             '*' => Token::Alias(self.scan_anchor_name()?),
             '&' => Token::Anchor(self.scan_anchor_name()?),
@@ -330,7 +334,7 @@ impl<'a> Scanner<'a> {
             }
             _ => {
                 let indent = self.indents.last().copied();
-                let in_flow = self.flow_level() > 0;
+                let in_flow = self.flow_nesting_depth() > 0;
                 let (text, on_new_line) = scalar::read_plain_scalar(&mut self.cursor, indent, in_flow)?;
                 self.key_allowed = on_new_line;
                 Token::Scalar { text, plain: true }

@@ -108,7 +108,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn add_node(&mut self, syntax: Syntax, mark: Mark) -> ParseResult<Id> {
+    fn add_yaml_node(&mut self, syntax: Syntax, mark: Mark) -> ParseResult<Id> {
         if self.nodes.len() == MAX_NODES {
             return Err(mark.error_at_position(format!("document has more than {MAX_NODES} values")));
         }
@@ -136,8 +136,8 @@ impl<'a> Parser<'a> {
         }
 
         match self.scanner.peek()? {
-            (token, mark) if is_document_boundary(token) => self.add_node(EMPTY, mark)?,
-            _ => self.parse_node(NodeContext::Block)?,
+            (token, mark) if is_document_boundary(token) => self.add_yaml_node(EMPTY, mark)?,
+            _ => self.parse_yaml_node(NodeContext::Block)?,
         };
         self.next_token_position()
     }
@@ -155,20 +155,20 @@ impl<'a> Parser<'a> {
 
     /// Parses a YAML node. If the next token is one of `ends`, adds an empty node at `mark`
     /// instead.
-    fn parse_optional_node(
+    fn parse_optional_yaml_node(
         &mut self,
         context: NodeContext,
         ends: &[Token<'_>],
         mark: Mark,
     ) -> ParseResult<Id> {
         if ends.contains(self.scanner.peek()?.0) {
-            self.add_node(EMPTY, mark)
+            self.add_yaml_node(EMPTY, mark)
         } else {
-            self.parse_node(context)
+            self.parse_yaml_node(context)
         }
     }
 
-    fn parse_node(&mut self, context: NodeContext) -> ParseResult<Id> {
+    fn parse_yaml_node(&mut self, context: NodeContext) -> ParseResult<Id> {
         let start = self.next_token_position()?;
         if let Token::Alias(name) = *self.scanner.peek()?.0 {
             self.scanner.next_token()?;
@@ -181,10 +181,10 @@ impl<'a> Parser<'a> {
             if matches!(self.nodes[target].0, Syntax::Open) {
                 return Err(start.error_at_position("anchor value contains itself"));
             }
-            return self.add_node(Syntax::Alias(target), start);
+            return self.add_yaml_node(Syntax::Alias(target), start);
         }
 
-        let id = self.add_node(Syntax::Open, start)?;
+        let id = self.add_yaml_node(Syntax::Open, start)?;
         let mut anchored = false;
         let mut tag = None;
         loop {
@@ -219,12 +219,12 @@ impl<'a> Parser<'a> {
                 sequence
             }
             (Token::BlockMapping, _) if context != NodeContext::Flow => self.parse_block_mapping()?,
-            (Token::FlowSequence, mark) => {
-                self.parse_flow_sequence().map_err(|error| self.report_unclosed_bracket(error, mark, '['))?
-            }
-            (Token::FlowMapping, mark) => {
-                self.parse_flow_mapping().map_err(|error| self.report_unclosed_bracket(error, mark, '{'))?
-            }
+            (Token::FlowSequence, mark) => self
+                .parse_flow_sequence()
+                .map_err(|error| self.map_to_unclosed_bracket_error(error, mark, '['))?,
+            (Token::FlowMapping, mark) => self
+                .parse_flow_mapping()
+                .map_err(|error| self.map_to_unclosed_bracket_error(error, mark, '{'))?,
             (Token::Scalar { .. }, _) => match self.scanner.next_token()? {
                 Token::Scalar { text, plain } => Syntax::Scalar { text, plain, tag },
                 _ => EMPTY,
@@ -239,8 +239,8 @@ impl<'a> Parser<'a> {
 
     /// Replaces an error at the end of the document with an "unclosed bracket" error at the opening
     /// bracket. Returns other errors unchanged.
-    fn report_unclosed_bracket(&self, error: YamlError, open: Mark, bracket: char) -> YamlError {
-        match self.scanner.peek_queued() {
+    fn map_to_unclosed_bracket_error(&self, error: YamlError, open: Mark, bracket: char) -> YamlError {
+        match self.scanner.peek_queued_token() {
             Some((token, mark))
                 if is_document_boundary(token) && mark.error_at_position(&error.message) == error =>
             {
@@ -274,7 +274,7 @@ impl<'a> Parser<'a> {
         let ends = if in_mapping { &ends[..] } else { &ends[..2] };
         let mut items = Vec::new();
         while let Some(mark) = self.consume_token_if_next(&Token::BlockEntry)? {
-            items.push(self.parse_optional_node(
+            items.push(self.parse_optional_yaml_node(
                 NodeContext::Block,
                 ends,
                 Mark { column: mark.column + 1, ..mark },
@@ -288,7 +288,8 @@ impl<'a> Parser<'a> {
         let mut pairs = Vec::new();
         while self.consume_token_if_next(&Token::BlockEnd)?.is_none() {
             let mark = self.expect_token(&Token::Key, "key")?;
-            let key = self.parse_optional_node(NodeContext::BlockMapping, &BLOCK_MAPPING_TOKENS, mark)?;
+            let key =
+                self.parse_optional_yaml_node(NodeContext::BlockMapping, &BLOCK_MAPPING_TOKENS, mark)?;
             pairs.push((
                 key,
                 self.parse_mapping_value(NodeContext::BlockMapping, &BLOCK_MAPPING_TOKENS, mark)?,
@@ -305,14 +306,14 @@ impl<'a> Parser<'a> {
         key: Mark,
     ) -> ParseResult<Id> {
         match self.consume_token_if_next(&Token::Value)? {
-            Some(mark) => self.parse_optional_node(context, ends, mark),
-            None => self.add_node(EMPTY, key),
+            Some(mark) => self.parse_optional_yaml_node(context, ends, mark),
+            None => self.add_yaml_node(EMPTY, key),
         }
     }
 
     /// Consumes the `,` or the closing token `end` of a flow collection, and returns whether
     /// another entry follows.
-    fn advance_to_flow_entry(
+    fn consume_yaml_flow_separator(
         &mut self,
         is_first: bool,
         end: &Token<'_>,
@@ -329,18 +330,18 @@ impl<'a> Parser<'a> {
     fn parse_flow_pair(&mut self, end: Token<'_>) -> ParseResult<Option<(Id, Id)>> {
         let Some(mark) = self.consume_token_if_next(&Token::Key)? else { return Ok(None) };
         let ends = [end, Token::FlowEntry, Token::Value];
-        let key = self.parse_optional_node(NodeContext::Flow, &ends, mark)?;
+        let key = self.parse_optional_yaml_node(NodeContext::Flow, &ends, mark)?;
         Ok(Some((key, self.parse_mapping_value(NodeContext::Flow, &ends[..2], mark)?)))
     }
 
     fn parse_flow_sequence(&mut self) -> ParseResult<Syntax> {
         self.scanner.next_token()?;
         let mut items = Vec::new();
-        while self.advance_to_flow_entry(items.is_empty(), &Token::FlowSequenceEnd, "',' or ']'")? {
+        while self.consume_yaml_flow_separator(items.is_empty(), &Token::FlowSequenceEnd, "',' or ']'")? {
             let mark = self.next_token_position()?;
             items.push(match self.parse_flow_pair(Token::FlowSequenceEnd)? {
-                Some(pair) => self.add_node(Syntax::Mapping(vec![pair]), mark)?,
-                None => self.parse_node(NodeContext::Flow)?,
+                Some(pair) => self.add_yaml_node(Syntax::Mapping(vec![pair]), mark)?,
+                None => self.parse_yaml_node(NodeContext::Flow)?,
             });
         }
         Ok(Syntax::Sequence(items))
@@ -349,11 +350,11 @@ impl<'a> Parser<'a> {
     fn parse_flow_mapping(&mut self) -> ParseResult<Syntax> {
         self.scanner.next_token()?;
         let mut pairs = Vec::new();
-        while self.advance_to_flow_entry(pairs.is_empty(), &Token::FlowMappingEnd, "',' or '}'")? {
+        while self.consume_yaml_flow_separator(pairs.is_empty(), &Token::FlowMappingEnd, "',' or '}'")? {
             let mark = self.next_token_position()?;
             pairs.push(match self.parse_flow_pair(Token::FlowMappingEnd)? {
                 Some(pair) => pair,
-                None => (self.parse_node(NodeContext::Flow)?, self.add_node(EMPTY, mark)?),
+                None => (self.parse_yaml_node(NodeContext::Flow)?, self.add_yaml_node(EMPTY, mark)?),
             });
         }
         Ok(Syntax::Mapping(pairs))

@@ -124,7 +124,7 @@ impl Keys {
 
     /// Parses the keys in a credentials response. `token` is the name of the session token field,
     /// which differs between services.
-    fn from_response(value: &Value, token: &str) -> Result<Self, ApiError> {
+    fn from_credentials_response(value: &Value, token: &str) -> Result<Self, ApiError> {
         let [id, secret, token, expiry] = ["AccessKeyId", "SecretAccessKey", token, "Expiration"]
             .map(|name| json_scalar_to_string(&value[name]));
         if id.is_empty() || secret.is_empty() {

@@ -13,7 +13,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::json;
 
-use super::environment::{EnvLookup, Environment, first_non_empty, read_credentials_file};
+use super::environment::{EnvLookup, Environment, first_non_empty_string, read_credentials_file};
 use super::jwt;
 use super::token::{Token, request_oauth_token};
 use crate::api::{Api, ApiError, percent_encode};
@@ -50,7 +50,7 @@ const UNLISTED_VARIABLES: [&str; 11] = [
 ];
 
 /// Reads the environment variables that the Azure SDK uses.
-pub fn read_environment(look_up: EnvLookup<'_>) -> Environment {
+pub fn read_azure_environment_variables(look_up: EnvLookup<'_>) -> Environment {
     Environment::read(&LISTED_VARIABLES, &UNLISTED_VARIABLES, look_up)
 }
 
@@ -95,7 +95,7 @@ pub struct AzureAd {
     pub client_id: String,
     /// The method by which the client authenticates with Azure.
     pub credential: Credential,
-    /// The environment variables that the Azure SDK uses, from [`read_environment`].
+    /// The environment variables that the Azure SDK uses, from [`read_azure_environment_variables`].
     pub environment: Environment,
 }
 
@@ -149,17 +149,17 @@ impl AzureAd {
     }
 
     fn effective_client_id(&self) -> &str {
-        first_non_empty([&self.client_id, self.environment.get("AZURE_CLIENT_ID")])
+        first_non_empty_string([&self.client_id, self.environment.get("AZURE_CLIENT_ID")])
     }
 
     fn token_url(&self) -> Result<String, ApiError> {
-        let tenant = first_non_empty([&self.tenant_id, self.environment.get("AZURE_TENANT_ID")]);
+        let tenant = first_non_empty_string([&self.tenant_id, self.environment.get("AZURE_TENANT_ID")]);
         if tenant.is_empty() || self.effective_client_id().is_empty() {
             return Err(ApiError::from_message(
                 "no tenant or client ID: set AZURE_TENANT_ID and AZURE_CLIENT_ID",
             ));
         }
-        let login = first_non_empty([self.environment.get("AZURE_AUTHORITY_HOST"), &self.login])
+        let login = first_non_empty_string([self.environment.get("AZURE_AUTHORITY_HOST"), &self.login])
             .trim_end_matches('/');
         Ok(format!("{login}/{}/oauth2/v2.0/token", percent_encode(tenant)))
     }
@@ -177,7 +177,7 @@ impl AzureAd {
     async fn token_from_federated_token(&self, api: &Api, file: Option<&Path>) -> Result<Token, ApiError> {
         let default = "/var/run/secrets/azure/tokens/azure-identity-token";
         let default =
-            Path::new(first_non_empty([self.environment.get("AZURE_FEDERATED_TOKEN_FILE"), default]));
+            Path::new(first_non_empty_string([self.environment.get("AZURE_FEDERATED_TOKEN_FILE"), default]));
         let token = read_credentials_file(file.unwrap_or(default)).await?;
         self.request_token(api, &[ASSERTION_TYPE, ("client_assertion", token.trim())]).await
     }
@@ -209,7 +209,7 @@ impl AzureAd {
 
         // Move the private key's certificate to the front of the chain: exported PEM files do not
         // always start with it.
-        let key = jwt::public_key(pem)?;
+        let key = jwt::public_key_from_pem(pem)?;
         let leaf_index = chain.iter().position(|der| der.windows(key.len()).any(|bytes| bytes == key));
         let leaf_index = leaf_index.ok_or("found no certificate for the private key")?;
         chain[..=leaf_index].rotate_right(1);

@@ -60,13 +60,13 @@ impl CredentialCache {
         fetch: impl Future<Output = Result<(T, Duration), ApiError>>,
     ) -> Result<T, ApiError> {
         let now = clock.monotonic_time();
-        if let Some((value, should_renew)) = self.get_unexpired::<T>(now) {
+        if let Some((value, should_renew)) = self.get_unexpired_credentials::<T>(now) {
             if !should_renew {
                 return Ok(value);
             }
             let timed_out = |_| Err(ApiError::from_message(format!("no response within {RENEW_TIMEOUT:?}")));
             let renewed = tokio::time::timeout(RENEW_TIMEOUT, fetch).await.unwrap_or_else(timed_out);
-            return Ok(self.store_fetch_result(now, renewed).unwrap_or_else(|error| {
+            return Ok(self.cache_fetched_credentials(now, renewed).unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to renew credentials; using the cached ones until they expire");
                 value
             }));
@@ -74,7 +74,7 @@ impl CredentialCache {
 
         let mut failure = self.failure.lock().await;
         let now = clock.monotonic_time();
-        if let Some((value, _)) = self.get_unexpired(now) {
+        if let Some((value, _)) = self.get_unexpired_credentials(now) {
             return Ok(value);
         }
         if let Some((_, error)) =
@@ -83,7 +83,7 @@ impl CredentialCache {
             return Err(ApiError::from_message(error));
         }
 
-        let outcome = self.store_fetch_result(now, fetch.await);
+        let outcome = self.cache_fetched_credentials(now, fetch.await);
         *failure = outcome.as_ref().err().map(|error| (clock.monotonic_time(), error.to_string()));
         outcome
     }
@@ -97,7 +97,7 @@ impl CredentialCache {
 
     /// Returns the cached credentials if they have not expired, and whether this caller should
     /// renew them. Other callers keep using them during the renewal.
-    fn get_unexpired<T: Clone + 'static>(&self, now: Duration) -> Option<(T, bool)> {
+    fn get_unexpired_credentials<T: Clone + 'static>(&self, now: Duration) -> Option<(T, bool)> {
         let mut entry = self.entry.lock();
         let entry = entry.as_mut().filter(|entry| now < entry.expires_at)?;
         let should_renew = now >= entry.renew_at;
@@ -107,7 +107,7 @@ impl CredentialCache {
         Some((entry.value.downcast_ref::<T>()?.clone(), should_renew))
     }
 
-    fn store_fetch_result<T: Clone + Send + Sync + 'static>(
+    fn cache_fetched_credentials<T: Clone + Send + Sync + 'static>(
         &self,
         now: Duration,
         fetched: Result<(T, Duration), ApiError>,

@@ -12,7 +12,7 @@ use super::aws::{Credentials, Sigv4};
 use super::azure::AzureAd;
 use super::environment::EnvLookup;
 use super::google::GoogleIam;
-use super::sigv4::{SECURITY_TOKEN, SigningInput, canonical_url, clean_path, signature_headers};
+use super::sigv4::{SECURITY_TOKEN, SigningInput, canonical_url, normalize_url_path, signature_headers};
 use crate::api::Api;
 use crate::common::{ConnectionContext, sensitive_header_value};
 use crate::config::{Auth, HttpConfig, Pem, ProxyConfig};
@@ -114,7 +114,7 @@ impl Grant<'_> {
     ) -> Result<Option<(HeaderName, HeaderValue)>, ClientError> {
         let secret_header = match self {
             Self::Signature { credentials, service } => {
-                let url = canonical_url(url, &clean_path(url.uri().path()))?;
+                let url = canonical_url(url, &normalize_url_path(url.uri().path()))?;
                 let input =
                     SigningInput { method: request.method(), url: &url, headers: request.headers(), body };
                 let added = signature_headers(&input, credentials, service, now)?;

@@ -43,7 +43,7 @@ impl fmt::Debug for Environment {
 }
 
 /// Returns the first value that is not empty.
-pub(super) fn first_non_empty<const N: usize>(values: [&str; N]) -> &str {
+pub(super) fn first_non_empty_string<const N: usize>(values: [&str; N]) -> &str {
     values.into_iter().find(|value| !value.is_empty()).unwrap_or_default()
 }
 

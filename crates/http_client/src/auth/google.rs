@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use model::time::parse_rfc3339;
 use serde_json::{Value, json};
 
-use super::environment::{EnvLookup, Environment, first_non_empty, read_credentials_file};
+use super::environment::{EnvLookup, Environment, first_non_empty_string, read_credentials_file};
 use super::jwt::{self, JWT_BEARER};
 use super::token::{Token, fetch_token, redact_error, remaining_lifetime, request_oauth_token};
 use crate::api::{Api, ApiError, Request, encode_query};
@@ -25,7 +25,7 @@ const CLOUD_PLATFORM: &str = "https://www.googleapis.com/auth/cloud-platform";
 const LIFETIME_SECONDS: u32 = 3600;
 
 /// Reads the environment variables that the Google Cloud SDK uses.
-pub fn read_environment(look_up: EnvLookup<'_>) -> Environment {
+pub fn read_google_sdk_environment(look_up: EnvLookup<'_>) -> Environment {
     let listed = ["GOOGLE_APPLICATION_CREDENTIALS", "CLOUDSDK_CONFIG", "HOME", "GCE_METADATA_HOST"];
     Environment::read(&listed, &["GOOGLE_CLOUD_QUOTA_PROJECT"], look_up)
 }
@@ -37,7 +37,8 @@ pub struct GoogleIam {
     pub credentials_file: Option<PathBuf>,
     /// The OAuth scope of the access tokens.
     pub scope: &'static str,
-    /// The environment variables that the Google Cloud SDK uses, from [`read_environment`].
+    /// The environment variables that the Google Cloud SDK uses, from
+    /// [`read_google_sdk_environment`].
     pub environment: Environment,
 }
 
@@ -54,13 +55,18 @@ impl GoogleIam {
                     // private key in the file.
                     file = serde_json::from_str(&read_credentials_file(&path).await?)
                         .map_err(|_| error("invalid JSON".into()))?;
-                    token_from_file(api, &file, self.scope).await.map_err(|e| error(e.to_string()))?
+                    token_from_credentials_file(api, &file, self.scope)
+                        .await
+                        .map_err(|e| error(e.to_string()))?
                 }
                 None => self.fetch_instance_token(api).await?,
             };
             let project = self.environment.get("GOOGLE_CLOUD_QUOTA_PROJECT");
             Ok((
-                (token, first_non_empty([project, string_field(&file, "/quota_project_id")]).to_owned()),
+                (
+                    token,
+                    first_non_empty_string([project, string_field(&file, "/quota_project_id")]).to_owned(),
+                ),
                 lifetime,
             ))
         });
@@ -82,12 +88,12 @@ impl GoogleIam {
     }
 
     async fn fetch_instance_token(&self, api: &Api) -> Result<Token, ApiError> {
-        let server = first_non_empty([self.environment.get("GCE_METADATA_HOST"), METADATA]);
+        let server = first_non_empty_string([self.environment.get("GCE_METADATA_HOST"), METADATA]);
         let path = "computeMetadata/v1/instance/service-accounts/default/token";
         let request =
             Request::get(format!("http://{server}/{path}?{}", encode_query([("scopes", self.scope)])));
         let token = fetch_token(
-            &api.metadata_client(METADATA_TIMEOUT),
+            &api.cloud_metadata_client(METADATA_TIMEOUT),
             request.with_header("metadata-flavor", "Google")?,
             &[],
         )
@@ -101,7 +107,7 @@ fn string_field<'a>(file: &'a Value, pointer: &str) -> &'a str {
     file.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-async fn token_from_file(api: &Api, file: &Value, scope: &str) -> Result<Token, ApiError> {
+async fn token_from_credentials_file(api: &Api, file: &Value, scope: &str) -> Result<Token, ApiError> {
     let url = string_field(file, "/service_account_impersonation_url");
     let source = match string_field(file, "/type") {
         "impersonated_service_account" => &file["source_credentials"],
@@ -135,8 +141,8 @@ async fn token_without_impersonation(api: &Api, file: &Value, scope: &str) -> Re
     let secret = get("/client_secret");
     let basic = (!client.is_empty()).then(|| STANDARD.encode(format!("{client}:{secret}")));
     let refresh = [("grant_type", "refresh_token"), ("refresh_token", get("/refresh_token"))];
-    let token_url = first_non_empty([get("/token_uri"), TOKEN_URL]);
-    let exchange_url = first_non_empty([get("/token_url"), EXCHANGE_URL]);
+    let token_url = first_non_empty_string([get("/token_uri"), TOKEN_URL]);
+    let exchange_url = first_non_empty_string([get("/token_url"), EXCHANGE_URL]);
 
     match get("/type") {
         "service_account" => request_service_account_token(api, file, token_url, scope).await,
@@ -210,7 +216,7 @@ async fn read_subject_token(api: &Api, source: &Value) -> Result<String, ApiErro
                 secrets.push(string_field(value, ""));
                 request = request.with_header(name, string_field(value, ""))?;
             }
-            let local = api.metadata_client(METADATA_TIMEOUT);
+            let local = api.cloud_metadata_client(METADATA_TIMEOUT);
             let api = if url.starts_with("https:") { api } else { &local };
             let page = api.send(request).await.map_err(|error| redact_error(&error, &secrets))?;
             String::from_utf8_lossy(&page.body).into_owned()

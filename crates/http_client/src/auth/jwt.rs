@@ -47,7 +47,7 @@ fn parse_key_pair(pem: &str) -> Result<RsaKeyPair, String> {
 }
 
 /// Returns the public part of the first key in `pem`, encoded as in a certificate.
-pub(super) fn public_key(pem: &str) -> Result<Vec<u8>, String> {
+pub(super) fn public_key_from_pem(pem: &str) -> Result<Vec<u8>, String> {
     Ok(parse_key_pair(pem)?.public_key().as_ref().to_vec())
 }
 

@@ -36,9 +36,10 @@ impl Mock {
     pub(super) async fn start_with_overrides(
         overrides: impl Fn(&RecordedRequest) -> Option<TestResponse> + Send + Sync + 'static,
     ) -> Self {
-        let server =
-            Server::start(move |request| overrides(request).unwrap_or_else(|| default_response(request)))
-                .await;
+        let server = Server::start(move |request| {
+            overrides(request).unwrap_or_else(|| default_credentials_response(request))
+        })
+        .await;
         Self { server, clock: Arc::new(ManualClock::new(0)), directory: tempfile::tempdir().unwrap() }
     }
 
@@ -55,7 +56,7 @@ impl Mock {
 
     /// Returns an environment that points at the mock, extended by the `NAME=value` words of
     /// `variables`.
-    pub(super) fn environment_lookup(&self, variables: &str) -> impl Fn(&str) -> Option<String> + use<> {
+    pub(super) fn mock_env_var_lookup(&self, variables: &str) -> impl Fn(&str) -> Option<String> + use<> {
         let assignments = self.expand_placeholders(&format!(
             "HOME=$DIR AWS_ENDPOINT_URL_STS=$URL/sts AWS_EC2_METADATA_SERVICE_ENDPOINT=$URL AZURE_AUTHORITY_HOST=$URL \
              AZURE_POD_IDENTITY_AUTHORITY_HOST=$URL GCE_METADATA_HOST={} {variables}",
@@ -81,7 +82,7 @@ pub(super) fn status_response(code: u16, body: impl Into<String>) -> TestRespons
     response
 }
 
-pub(super) fn parse_form(request: &RecordedRequest) -> BTreeMap<String, String> {
+pub(super) fn parse_urlencoded_form_body(request: &RecordedRequest) -> BTreeMap<String, String> {
     let body = String::from_utf8_lossy(&request.body).replace('+', " ");
     let pairs = body.split('&').filter_map(|pair| pair.split_once('='));
     pairs.map(|(name, value)| (name.to_owned(), percent_decode(value))).collect()
@@ -94,13 +95,13 @@ pub(super) fn signing_key_id(request: &RecordedRequest) -> &str {
 }
 
 /// Returns the mock's default response. The keys of an assumed role are named `CALLER>ROLE`.
-fn default_response(request: &RecordedRequest) -> TestResponse {
+fn default_credentials_response(request: &RecordedRequest) -> TestResponse {
     const EXPIRY: &str = "1970-01-01T01:00:00Z";
     let keys =
         |id: &str| json!({"AccessKeyId": id, "SecretAccessKey": "s", "Token": "t", "Expiration": EXPIRY});
     let body = match request.uri.split('?').next().unwrap() {
         "/sts/" => {
-            let form = parse_form(request);
+            let form = parse_urlencoded_form_body(request);
             let caller = form.get("WebIdentityToken").map_or(signing_key_id(request), String::as_str);
             format!(
                 "<R><Result><Credentials><AccessKeyId>{caller}&gt;{}</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\

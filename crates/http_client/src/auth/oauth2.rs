@@ -16,9 +16,9 @@ use tokio::sync::Mutex;
 
 use model::percent::{percent_decode, query_escape};
 
-use super::environment::first_non_empty;
+use super::environment::first_non_empty_string;
 use super::jwt::{self, JWT_BEARER};
-use crate::common::{ConnectionContext, load_inline_or_file};
+use crate::common::{ConnectionContext, load_inline_or_file_setting};
 use crate::config::{HttpConfig, JwtGrant, OAuth2};
 use crate::error::ClientError;
 use crate::secret::Secret;
@@ -79,8 +79,8 @@ impl TokenSource {
     /// Returns the value of the `Authorization` header, requesting a new token if necessary.
     pub(crate) async fn authorization_header(&self) -> Result<String, ClientError> {
         let client_secret = match &self.config.jwt {
-            Some(grant) => load_inline_or_file(&grant.key, "oauth2 client certificate key").await?,
-            None => load_inline_or_file(&self.config.client_secret, "oauth2 client secret").await?,
+            Some(grant) => load_inline_or_file_setting(&grant.key, "oauth2 client certificate key").await?,
+            None => load_inline_or_file_setting(&self.config.client_secret, "oauth2 client secret").await?,
         };
 
         let mut token = self.token.lock().await;
@@ -101,10 +101,10 @@ impl TokenSource {
     async fn request_token(&self, client_secret: String, now: Duration) -> Result<Token, ClientError> {
         let response = match &self.config.jwt {
             Some(grant) => {
-                let assertion = self.sign_assertion(grant, &client_secret).map_err(oauth2_error)?;
+                let assertion = self.sign_jwt_assertion(grant, &client_secret).map_err(oauth2_error)?;
                 self.post_form(&[("grant_type", JWT_BEARER), ("assertion", &assertion)], None).await
             }
-            None => self.request_with_client_credentials(&client_secret).await,
+            None => self.request_token_with_client_credentials(&client_secret).await,
         };
         let response = response.map_err(TokenError::into_client_error)?;
 
@@ -122,7 +122,7 @@ impl TokenSource {
         })
     }
 
-    async fn request_with_client_credentials(
+    async fn request_token_with_client_credentials(
         &self,
         client_secret: &str,
     ) -> Result<TokenResponse, TokenError> {
@@ -141,13 +141,13 @@ impl TokenSource {
         }
     }
 
-    fn sign_assertion(&self, grant: &JwtGrant, key: &str) -> Result<String, String> {
+    fn sign_jwt_assertion(&self, grant: &JwtGrant, key: &str) -> Result<String, String> {
         let config = &self.config;
         let now = self.context.clock.now_ms() / 1000;
         let mut claims = json!({
-            "iss": first_non_empty([&grant.issuer, &config.client_id]),
+            "iss": first_non_empty_string([&grant.issuer, &config.client_id]),
             "sub": config.client_id,
-            "aud": first_non_empty([&grant.audience, config.token_url.expose()]),
+            "aud": first_non_empty_string([&grant.audience, config.token_url.expose()]),
             "jti": jwt::random_uuid()?,
             "iat": now,
             "exp": now + 600,
@@ -157,7 +157,7 @@ impl TokenSource {
         }
 
         let custom_claims =
-            serde_json::from_str::<Map<String, Value>>(first_non_empty([grant.claims.expose(), "{}"]));
+            serde_json::from_str::<Map<String, Value>>(first_non_empty_string([grant.claims.expose(), "{}"]));
         for (name, value) in custom_claims.map_err(|_| "claims is not a JSON object")? {
             claims[name] = value;
         }

@@ -46,7 +46,7 @@ pub(crate) fn canonical_url(url: &Url, path: &str) -> Result<Url, ClientError> {
 
 /// Returns `path` without empty and dot segments, as Prometheus sends it. AWS removes them before
 /// it verifies a signature.
-pub(super) fn clean_path(path: &str) -> String {
+pub(super) fn normalize_url_path(path: &str) -> String {
     let mut segments = Vec::new();
     for segment in path.split('/') {
         match segment {
@@ -147,7 +147,7 @@ mod tests {
         let keys = Keys::new("AKIDEXAMPLE", "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY", "");
         let credentials = Credentials { region: "us-east-1".into(), keys, endpoint: String::new() };
         let url = Url::parse(url).unwrap();
-        let url = canonical_url(&url, &clean_path(url.uri().path())).unwrap();
+        let url = canonical_url(&url, &normalize_url_path(url.uri().path())).unwrap();
         let form = HeaderValue::from_static("application/x-www-form-urlencoded;  charset=utf-8");
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, form)]);
         let request = SigningInput { method: &Method::GET, url: &url, headers: &headers, body: b"" };

@@ -12,7 +12,7 @@ pub(super) const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
 /// The lifetime of credentials that come without an expiry time. They are then fetched again, in
 /// case they were rotated.
 pub(super) const DEFAULT_LIFETIME: Duration = Duration::from_secs(600);
-/// Form fields whose values are secret.
+/// The form fields of a token request whose values are secret.
 const SECRET_FIELDS: [&str; 6] =
     ["assertion", "client_assertion", "client_secret", "password", "refresh_token", "subject_token"];
 

@@ -71,7 +71,7 @@ pub(super) async fn read_limited_body(
         let Ok(data) = frame.into_data() else { continue };
         sink.decode_chunk(&data, &mut reservation).await?;
     }
-    Ok((sink.finish()?, reservation.held))
+    Ok((sink.into_decoded_body()?, reservation.held))
 }
 
 /// The permits that one response body holds from the shared memory budget. Dropping them returns
@@ -88,7 +88,7 @@ struct Reservation<'a> {
 impl Reservation<'_> {
     /// Waits until enough memory is reserved for a response body of `len` bytes. The fetch's
     /// timeout bounds the wait.
-    async fn reserve_for_length(&mut self, len: usize) {
+    async fn reserve_memory_for_body(&mut self, len: usize) {
         self.progress.store(len as u64, Ordering::Relaxed);
         if len >= self.next_pause_at {
             self.next_pause_at = len + BYTES_PER_PERMIT;
@@ -116,13 +116,13 @@ impl Decoder {
     ) -> Result<(), FetchError> {
         match self {
             Self::Plain(out) => {
-                reservation.reserve_for_length(out.bytes.len() + data.len()).await;
+                reservation.reserve_memory_for_body(out.bytes.len() + data.len()).await;
                 out.write_all(data).map_err(|_| FetchError::TooLarge)
             }
             Self::Gzip(decoder) => {
                 for slice in data.chunks(GZIP_SLICE_BYTES) {
                     decoder.write_all(slice).map_err(|error| gzip_error(decoder.get_ref(), &error))?;
-                    reservation.reserve_for_length(decoder.get_ref().bytes.len()).await;
+                    reservation.reserve_memory_for_body(decoder.get_ref().bytes.len()).await;
                     tokio::task::consume_budget().await;
                 }
                 Ok(())
@@ -130,7 +130,7 @@ impl Decoder {
         }
     }
 
-    fn finish(self) -> Result<Vec<u8>, FetchError> {
+    fn into_decoded_body(self) -> Result<Vec<u8>, FetchError> {
         match self {
             Self::Plain(out) => Ok(out.bytes),
             Self::Gzip(mut decoder) => match decoder.try_finish() {

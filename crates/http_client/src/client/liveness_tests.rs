@@ -9,7 +9,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
 
-use super::tests::{config_with, test_client};
+use super::tests::{http_config_with, new_test_http_client};
 use super::*;
 use crate::config::Auth;
 use crate::request_client::{OutboundRequest, RequestClient};
@@ -57,10 +57,10 @@ async fn start_hanging_server() -> HangingServer {
 }
 
 fn http2_config() -> HttpConfig {
-    config_with(|c| (c.enable_http2, c.tls.insecure_skip_verify) = (true, true))
+    http_config_with(|c| (c.enable_http2, c.tls.insecure_skip_verify) = (true, true))
 }
 
-fn post_request(url: &Secret, timeout: Duration) -> OutboundRequest<'_> {
+fn new_post_request(url: &Secret, timeout: Duration) -> OutboundRequest<'_> {
     OutboundRequest {
         method: Method::POST,
         url,
@@ -76,7 +76,7 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 #[tokio::test]
 async fn pings_close_an_unresponsive_http2_connection() {
     let server = start_hanging_server().await;
-    let client = test_client(&http2_config());
+    let client = new_test_http_client(&http2_config());
     let url = Url::parse(&server.url).unwrap();
     let fetch =
         FetchRequest { url: &url, headers: &[], body_limit: 100, paced: false, timeout: LONG_TIMEOUT };
@@ -97,10 +97,10 @@ async fn connection_of_a_timed_out_request_is_not_reused() {
     let server = start_hanging_server().await;
     let client = RequestClient::new(&http2_config(), "test", Arc::new(ManualClock::new(0)));
     let url = Secret::new(&server.url);
-    assert_eq!(client.send_request(post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
+    assert_eq!(client.send_request(new_post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
     server.hang.send_replace(());
-    assert!(client.send_request(post_request(&url, Duration::from_millis(100))).await.unwrap_err().sent);
-    assert_eq!(client.send_request(post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
+    assert!(client.send_request(new_post_request(&url, Duration::from_millis(100))).await.unwrap_err().sent);
+    assert_eq!(client.send_request(new_post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
     assert_eq!(server.connections.load(Ordering::Relaxed), 2);
 }
 
@@ -108,9 +108,11 @@ async fn connection_of_a_timed_out_request_is_not_reused() {
 async fn delivery_succeeds_if_the_response_body_stalls_after_the_status() {
     let server = Server::start(|_| stalled_response()).await;
     let credentials = Source::Inline(Secret::new("t"));
-    let config = config_with(|c| c.auth = Auth::Header { kind: "Bearer".into(), credentials });
+    let config = http_config_with(|c| c.auth = Auth::Header { kind: "Bearer".into(), credentials });
     let client = RequestClient::new(&config, "test", Arc::new(ManualClock::new(0)));
-    let (response, sent) =
-        client.deliver_request(post_request(&Secret::new(server.url("/")), LONG_TIMEOUT)).await.unwrap();
+    let (response, sent) = client
+        .send_request_ignoring_body_errors(new_post_request(&Secret::new(server.url("/")), LONG_TIMEOUT))
+        .await
+        .unwrap();
     assert_eq!((response.status, sent), (200, vec![Secret::new("Bearer t")]));
 }

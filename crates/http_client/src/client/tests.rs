@@ -14,7 +14,7 @@ use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
 use crate::test_server::{Server, gzip_response, redirect_response, spawn_tcp_listener, text_response};
 
-fn test_context(clock: &Arc<ManualClock>) -> ClientContext {
+fn test_http_client_context(clock: &Arc<ManualClock>) -> ClientContext {
     ClientContext {
         connection: ConnectionContext {
             firewall: crate::Firewall::default(),
@@ -25,14 +25,14 @@ fn test_context(clock: &Arc<ManualClock>) -> ClientContext {
     }
 }
 
-pub(super) fn config_with(change: impl FnOnce(&mut HttpConfig)) -> HttpConfig {
+pub(super) fn http_config_with(change: impl FnOnce(&mut HttpConfig)) -> HttpConfig {
     let mut config = HttpConfig::default();
     change(&mut config);
     config
 }
 
-pub(super) fn test_client(config: &HttpConfig) -> HttpClient {
-    HttpClient::new(config, &test_context(&Arc::new(ManualClock::new(0))))
+pub(super) fn new_test_http_client(config: &HttpConfig) -> HttpClient {
+    HttpClient::new(config, &test_http_client_context(&Arc::new(ManualClock::new(0))))
 }
 
 async fn fetch_text(client: &HttpClient, url: &str) -> Result<String, String> {
@@ -58,7 +58,7 @@ async fn credentials_and_headers_are_sent_and_their_files_reread_per_request() {
     let dir = tempfile::tempdir().unwrap();
     let token = dir.path().join("token");
     std::fs::write(&token, " one\n").unwrap();
-    let basic = test_client(&config_with(|c| {
+    let basic = new_test_http_client(&http_config_with(|c| {
         c.auth = Auth::Basic { username: inline_secret("u"), password: inline_secret("p:w") };
         c.headers.insert("X-Extra".into(), vec![inline_secret("a"), Source::File(token.clone())]);
     }));
@@ -70,7 +70,7 @@ async fn credentials_and_headers_are_sent_and_their_files_reread_per_request() {
     assert_eq!(extra, ["a", "one"]);
     assert_eq!(request.header("user-agent"), "test");
 
-    let bearer = test_client(&config_with(|c| {
+    let bearer = new_test_http_client(&http_config_with(|c| {
         c.auth = Auth::Header { kind: "Bearer".into(), credentials: Source::File(token.clone()) };
     }));
     for word in ["one", "two"] {
@@ -83,7 +83,7 @@ async fn credentials_and_headers_are_sent_and_their_files_reread_per_request() {
     assert!(error.contains("unable to read authorization credentials file"), "{error}");
 
     let in_url = server.url("/").replacen("http://", "http://us:er@", 1);
-    fetch_text(&test_client(&HttpConfig::default()), &in_url).await.unwrap();
+    fetch_text(&new_test_http_client(&HttpConfig::default()), &in_url).await.unwrap();
     assert_eq!(server.take_requests()[0].header("authorization"), "Basic dXM6ZXI=");
 }
 
@@ -108,7 +108,7 @@ async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
     })
     .await;
 
-    let follow = test_client(&config_with(|c| {
+    let follow = new_test_http_client(&http_config_with(|c| {
         c.auth = Auth::Header { kind: "Bearer".into(), credentials: inline_secret("t") };
         c.headers.insert("X-Key".into(), vec![inline_secret("k")]);
     }));
@@ -132,7 +132,7 @@ async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
     }
     assert_eq!(fetch_text(&follow, &server.url("/hop9")).await.unwrap(), "end");
 
-    let no_follow = test_client(&config_with(|c| c.follow_redirects = false));
+    let no_follow = new_test_http_client(&http_config_with(|c| c.follow_redirects = false));
     assert_eq!(
         fetch_text(&no_follow, &server.url("/same")).await.unwrap_err(),
         "server returned HTTP status 302 Found"
@@ -182,53 +182,54 @@ async fn tls_settings_control_verification_versions_and_client_certificates() {
     let url = server.url("/").replacen("http:", "https:", 1);
     let ca = || Some(Pem::Inline(CA.into()));
 
-    let named = config_with(|c| (c.tls.ca, c.tls.server_name) = (ca(), "target.test".into()));
-    assert_eq!(fetch_text(&test_client(&named), &url).await.unwrap(), "secure");
-    let unnamed = config_with(|c| c.tls.ca = ca());
+    let named = http_config_with(|c| (c.tls.ca, c.tls.server_name) = (ca(), "target.test".into()));
+    assert_eq!(fetch_text(&new_test_http_client(&named), &url).await.unwrap(), "secure");
+    let unnamed = http_config_with(|c| c.tls.ca = ca());
     assert!(
-        fetch_text(&test_client(&unnamed), &url).await.unwrap_err().contains("certificate"),
+        fetch_text(&new_test_http_client(&unnamed), &url).await.unwrap_err().contains("certificate"),
         "the name does not match"
     );
-    let untrusted = config_with(|c| c.tls.server_name = "target.test".into());
-    assert!(fetch_text(&test_client(&untrusted), &url).await.unwrap_err().contains("certificate"));
+    let untrusted = http_config_with(|c| c.tls.server_name = "target.test".into());
+    assert!(fetch_text(&new_test_http_client(&untrusted), &url).await.unwrap_err().contains("certificate"));
 
     let pinned = include_str!("testdata/server.pem");
-    let pinned = config_with(|c| {
+    let pinned = http_config_with(|c| {
         (c.tls.ca, c.tls.server_name) = (Some(Pem::Inline(pinned.into())), "target.test".into())
     });
     assert_eq!(
-        fetch_text(&test_client(&pinned), &url).await.unwrap(),
+        fetch_text(&new_test_http_client(&pinned), &url).await.unwrap(),
         "secure",
         "the certificate itself is trusted"
     );
-    let insecure = config_with(|c| c.tls.insecure_skip_verify = true);
-    assert_eq!(fetch_text(&test_client(&insecure), &url).await.unwrap(), "secure");
+    let insecure = http_config_with(|c| c.tls.insecure_skip_verify = true);
+    assert_eq!(fetch_text(&new_test_http_client(&insecure), &url).await.unwrap(), "secure");
 
     for (min, max) in
         [(Some(TlsVersion::Tls13), None), (None, Some(TlsVersion::Tls12)), (Some(TlsVersion::Tls10), None)]
     {
-        let bounded = config_with(|c| {
+        let bounded = http_config_with(|c| {
             (c.tls.insecure_skip_verify, c.tls.min_version, c.tls.max_version) = (true, min, max)
         });
-        assert_eq!(fetch_text(&test_client(&bounded), &url).await.unwrap(), "secure");
+        assert_eq!(fetch_text(&new_test_http_client(&bounded), &url).await.unwrap(), "secure");
     }
 
     let strict = start_tls_server(true).await;
     let url = strict.url("/").replacen("http:", "https:", 1);
-    assert!(fetch_text(&test_client(&named), &url).await.is_err(), "no client certificate");
+    assert!(fetch_text(&new_test_http_client(&named), &url).await.is_err(), "no client certificate");
     let mut with_cert = named.clone();
     (with_cert.tls.cert, with_cert.tls.key) = (Some(Pem::Inline(CERT.into())), Some(inline_secret(KEY)));
-    assert_eq!(fetch_text(&test_client(&with_cert), &url).await.unwrap(), "secure");
+    assert_eq!(fetch_text(&new_test_http_client(&with_cert), &url).await.unwrap(), "secure");
 }
 
 #[tokio::test]
 async fn tls_files_are_reloaded_and_invalid_settings_fail_the_check() {
     let clock = Arc::new(ManualClock::new(0));
-    let new = |config: &HttpConfig| HttpClient::new(config, &test_context(&clock));
-    let problem = |change: &dyn Fn(&mut HttpConfig)| match new(&config_with(change)).check_config() {
-        Err(error) => error.to_string(),
-        Ok(()) => String::new(),
-    };
+    let new = |config: &HttpConfig| HttpClient::new(config, &test_http_client_context(&clock));
+    let problem =
+        |change: &dyn Fn(&mut HttpConfig)| match new(&http_config_with(change)).check_config_is_usable() {
+            Err(error) => error.to_string(),
+            Ok(()) => String::new(),
+        };
 
     assert!(
         problem(&|c| c.tls.ca = Some(Pem::File("/none/ca".into())))
@@ -248,7 +249,7 @@ async fn tls_files_are_reloaded_and_invalid_settings_fail_the_check() {
     let path = dir.path().join("ca.pem");
     let write = |path: &Path, pem: &str| std::fs::write(path, pem).unwrap();
 
-    let late = new(&config_with(|c| {
+    let late = new(&http_config_with(|c| {
         (c.tls.ca, c.tls.server_name) = (Some(Pem::File(path.clone())), "target.test".into())
     }));
     assert!(fetch_text(&late, &url).await.unwrap_err().starts_with("unable to read CA cert file"));
@@ -256,7 +257,7 @@ async fn tls_files_are_reloaded_and_invalid_settings_fail_the_check() {
     assert_eq!(fetch_text(&late, &url).await.unwrap(), "secure", "a missing file may be created later");
 
     write(&path, CERT);
-    let client = new(&config_with(|c| {
+    let client = new(&http_config_with(|c| {
         (c.tls.ca, c.tls.server_name) = (Some(Pem::File(path.clone())), "target.test".into())
     }));
     assert!(fetch_text(&client, &url).await.is_err(), "the file holds the wrong CA");
@@ -284,7 +285,7 @@ fn proxy_config(url: &str, no_proxy: &str) -> Option<ProxyConfig> {
 async fn proxies_receive_absolute_urls_or_connect_requests() {
     let proxy = Server::start(|_| text_response("by proxy")).await;
     let through = |no_proxy: &str| {
-        test_client(&config_with(|c| {
+        new_test_http_client(&http_config_with(|c| {
             c.proxy = proxy_config(&format!("http://u:p@{}", proxy.host_and_port()), no_proxy);
             c.auth = Auth::Header { kind: "Bearer".into(), credentials: inline_secret("t") };
         }))
@@ -323,7 +324,7 @@ async fn proxies_receive_absolute_urls_or_connect_requests() {
 #[tokio::test]
 async fn requests_go_through_https_and_socks_proxies() {
     let secure = start_tls_server(false).await;
-    let through = test_client(&config_with(|c| {
+    let through = new_test_http_client(&http_config_with(|c| {
         c.proxy = proxy_config(&format!("https://{}", secure.host_and_port()), "");
         c.tls.insecure_skip_verify = true;
     }));
@@ -354,11 +355,13 @@ async fn requests_go_through_https_and_socks_proxies() {
     })
     .await;
 
-    let through = test_client(&config_with(|c| c.proxy = proxy_config(&format!("socks5://u:p@{socks}"), "")));
+    let through = new_test_http_client(&http_config_with(|c| {
+        c.proxy = proxy_config(&format!("socks5://u:p@{socks}"), "")
+    }));
     assert_eq!(fetch_text(&through, "http://target.test/m").await.unwrap(), "by socks");
     assert_eq!(target.take_requests()[0].uri, "/m");
 
-    let bad = test_client(&config_with(|c| c.proxy = proxy_config("ftp://u:geheim@h", "")));
+    let bad = new_test_http_client(&http_config_with(|c| c.proxy = proxy_config("ftp://u:geheim@h", "")));
     assert_eq!(
         fetch_text(&bad, "http://target.test/m").await.unwrap_err(),
         "proxy_url: its scheme must be one of http, https, socks5 and socks5h"
@@ -394,7 +397,7 @@ async fn request_on_a_closed_pooled_connection_is_retried_on_a_new_one() {
     })
     .await;
 
-    let client = test_client(&HttpConfig::default());
+    let client = new_test_http_client(&HttpConfig::default());
     for i in 0..4 {
         assert_eq!(fetch_text(&client, &format!("http://{server}/")).await.unwrap(), "ok", "{i}");
     }
@@ -428,7 +431,8 @@ async fn irregular_response_headers_are_accepted_as_in_go() {
             }
         })
         .await;
-        let got = fetch_text(&test_client(&HttpConfig::default()), &format!("http://{server}/")).await;
+        let got =
+            fetch_text(&new_test_http_client(&HttpConfig::default()), &format!("http://{server}/")).await;
         assert_eq!(got.unwrap(), "ok", "{headers}");
     }
 }
@@ -444,7 +448,7 @@ async fn tls_handshake_errors_list_the_supported_settings() {
             stream.write_all(&[21, 3, 3, 0, 2, 2, alert]).await.unwrap();
         })
         .await;
-        let error = fetch_text(&test_client(&HttpConfig::default()), &format!("https://{server}/"))
+        let error = fetch_text(&new_test_http_client(&HttpConfig::default()), &format!("https://{server}/"))
             .await
             .unwrap_err();
         assert!(error.contains(want), "{error}");
@@ -515,7 +519,7 @@ async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
             move |request| if request.uri == "/z" { gzip_response(&big) } else { text_response(big.clone()) },
         )
         .await;
-    let client = test_client(&HttpConfig::default());
+    let client = new_test_http_client(&HttpConfig::default());
     let plain = server.url("/");
     let zipped = server.url("/z");
     let (a, b) = tokio::join!(fetch_text(&client, &plain), fetch_text(&client, &zipped));
@@ -525,7 +529,7 @@ async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
 #[tokio::test]
 async fn http_proxy_is_not_used_for_https() {
     let proxy = Server::start(|_| text_response("by proxy")).await;
-    let client = test_client(&config_with(|c| {
+    let client = new_test_http_client(&http_config_with(|c| {
         c.proxy = proxy_config(&format!("http://{}", proxy.host_and_port()), "")
             .map(|both| ProxyConfig { https: None, ..both });
     }));
@@ -569,8 +573,10 @@ async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
     std::fs::write(&file, "s/cret\n").unwrap();
     let clock = Arc::new(ManualClock::new(0));
     let settings = OAuth2 { client_secret: Source::File(file.clone()), ..oauth2_config(&tokens.url("/t")) };
-    let client =
-        HttpClient::new(&config_with(|c| c.auth = Auth::OAuth2(Box::new(settings))), &test_context(&clock));
+    let client = HttpClient::new(
+        &http_config_with(|c| c.auth = Auth::OAuth2(Box::new(settings))),
+        &test_http_client_context(&clock),
+    );
 
     for _ in 0..3 {
         fetch_text(&client, &target.url("/")).await.unwrap();
@@ -607,8 +613,9 @@ async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
     })
     .await;
     let target = Server::start(|_| text_response("ok")).await;
-    let client_with =
-        |settings: OAuth2| test_client(&config_with(|c| c.auth = Auth::OAuth2(Box::new(settings))));
+    let client_with = |settings: OAuth2| {
+        new_test_http_client(&http_config_with(|c| c.auth = Auth::OAuth2(Box::new(settings))))
+    };
     fetch_text(&client_with(oauth2_config(&by_form.url("/"))), &target.url("/")).await.unwrap();
     assert_eq!(target.take_requests()[0].header("authorization"), "Bearer a");
 
@@ -648,7 +655,7 @@ async fn authorization_header_is_dropped_on_redirect_to_another_host() {
     };
 
     let client = RequestClient::new(&HttpConfig::default(), "test", Arc::new(ManualClock::new(0)));
-    client.deliver_request(request).await.unwrap();
+    client.send_request_ignoring_body_errors(request).await.unwrap();
 
     assert_eq!(server.take_requests()[0].header("authorization"), "Bearer t");
     assert_eq!(other.take_requests()[0].header("authorization"), "");

@@ -5,13 +5,15 @@ use super::*;
 use crate::plan::MAX_PART_SERIES;
 
 fn single_shard_fixture() -> Fixture {
-    Fixture::with_shard_map(ShardMap::new_initial(1), Limits::default(), true)
+    Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(1), Limits::default(), true)
 }
 
 /// Injects one fault into the shard of [`single_shard_fixture`].
 fn inject_fault(fixture: &Fixture, fault: Fault) {
-    fixture
-        .inject_faults(shard_for_series(&ShardMap::new_initial(1), &series_labels("up", "a"), NOW), [fault]);
+    fixture.inject_faults(
+        shard_for_series(&ShardMap::new_with_equal_key_ranges(1), &series_labels("up", "a"), NOW),
+        [fault],
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,10 +73,10 @@ async fn large_batch_is_split_and_stays_in_order_across_a_retry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn scrape_mark_and_metadata_for_an_unavailable_shard_are_sent_with_a_later_scrape() {
+async fn unavailable_shard_gets_scrape_time_and_metadata_with_a_later_scrape() {
     let fixture = Fixture::new(Limits::default());
     let labels = series_labels("up", "a");
-    let other_shard = shard_for_series(&ShardMap::new_initial(4), &labels, NOW) % 4 + 1;
+    let other_shard = shard_for_series(&ShardMap::new_with_equal_key_ranges(4), &labels, NOW) % 4 + 1;
     let scrape = |timestamp: i64| WriteBatch {
         scrape: Some(ScrapeMark { target: 7, timestamp }),
         ..build_write_batch(&[(labels.clone(), &[(timestamp, 1.0)][..])])

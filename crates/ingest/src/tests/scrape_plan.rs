@@ -1,5 +1,5 @@
-//! Tests that scrapes that are routed with a cached plan give the same results as scrapes that are
-//! routed by series lookups.
+//! Tests that routing a scrape to shards with the plan cached from the target's previous scrape
+//! gives the same results as looking up each series.
 
 use model::seam::Shared;
 
@@ -13,13 +13,14 @@ fn batch_with_target_series(host: usize, names: &[&str]) -> WriteBatch {
 }
 
 /// Returns a scrape of `target` with one sample at `timestamp` for each series of the batch `list`.
-fn make_scrape(list: &WriteBatch, target: u64, timestamp: i64) -> WriteBatch {
+fn build_scrape_batch(list: &WriteBatch, target: u64, timestamp: i64) -> WriteBatch {
     let value = |index: usize| Sample { timestamp, value: (index as i64 + timestamp) as f64 };
     let samples = (0..list.series.len()).map(value).collect();
     WriteBatch { samples, scrape: Some(ScrapeMark { target, timestamp }), ..list.clone() }
 }
 
-/// Copies `scrape` without sharing its series list, so that no cached plan matches it.
+/// Copies `scrape` without sharing its series list, so that the router cannot reuse a cached
+/// routing plan for it.
 fn copy_with_unshared_series(scrape: &WriteBatch) -> WriteBatch {
     let buffer: Shared<u8> = scrape.buffer.to_vec().into();
     let series: Shared<BatchSeries> = scrape.series.to_vec().into();
@@ -31,18 +32,19 @@ async fn repeated_scrape_is_routed_without_the_series_cache() {
     let fixture = Fixture::new(Limits::default());
     let list = batch_with_target_series(1, &["a", "b", "c"]);
     for (offset, entries) in [(0, 3), (1, 3), (2, 3)] {
-        let report = fixture.write_batch(make_scrape(&list, 7, NOW + offset)).await.unwrap();
+        let report = fixture.write_batch(build_scrape_batch(&list, 7, NOW + offset)).await.unwrap();
         assert_eq!((report.written.samples, fixture.ingest.cache.lock().len()), (3, entries));
     }
     assert_eq!(
-        fixture.ingest.metrics.lookup_count("found") + fixture.ingest.metrics.lookup_count("predicted"),
+        fixture.ingest.metrics.series_cache_lookup_count("found")
+            + fixture.ingest.metrics.series_cache_lookup_count("predicted"),
         6
     );
 
     // With an empty series cache, series refs can only come from the cached routing plan.
     fixture.take_received_batches();
     *fixture.ingest.cache.lock() = Cache::new(0);
-    fixture.write_batch(make_scrape(&list, 7, NOW + 3)).await.unwrap();
+    fixture.write_batch(build_scrape_batch(&list, 7, NOW + 3)).await.unwrap();
     assert_eq!(fixture.take_received_batches().iter().map(|write| write.1).sum::<usize>(), 0);
     assert_eq!(fixture.stored_samples().len(), 12);
 }
@@ -51,7 +53,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn cached_plans_give_the_same_results_as_lookups(
+    fn cached_routing_plans_give_the_same_results_as_series_lookups(
         steps in proptest::collection::vec((0usize..2, 0usize..4, 0u32..24), 1..24),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
@@ -75,7 +77,7 @@ proptest! {
 
                 // `names` is in 0..4, so the first of the three series lists is chosen most often.
                 let series = &lists[host][names % 3];
-                let scrape = make_scrape(series, host as u64, NOW + offset);
+                let scrape = build_scrape_batch(series, host as u64, NOW + offset);
                 let mut results = Vec::new();
                 for (fixture, batch) in fixtures.iter().zip([scrape.clone(), copy_with_unshared_series(&scrape)]) {
                     let outcome = fixture.write_batch(batch).await;

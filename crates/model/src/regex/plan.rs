@@ -44,8 +44,8 @@ enum Part {
 }
 
 /// Chooses the matching strategy for the tree of an anchored expression.
-pub(super) fn build_plan(node: &Node) -> Plan {
-    if let Some(mut texts) = enumerate_matches(node, true) {
+pub(super) fn choose_regex_matching_strategy(node: &Node) -> Plan {
+    if let Some(mut texts) = enumerate_matching_strings(node, true) {
         texts.sort_unstable();
         texts.dedup();
         let prefix = common_prefix(&texts);
@@ -61,7 +61,7 @@ pub(super) fn build_plan(node: &Node) -> Plan {
 
 impl Plan {
     /// Returns whether `text` matches, or `None` if only the regex engine can decide.
-    pub(super) fn match_without_engine(&self, text: &str) -> Option<bool> {
+    pub(super) fn try_match_without_regex_engine(&self, text: &str) -> Option<bool> {
         match self {
             Self::Set { texts, .. } if texts.len() <= 4 => Some(texts.iter().any(|t| t == text)),
             Self::Set { texts, .. } => Some(texts.binary_search_by(|t| t.as_str().cmp(text)).is_ok()),
@@ -71,7 +71,7 @@ impl Plan {
         }
     }
 
-    pub(super) fn needs_engine(&self) -> bool {
+    pub(super) fn needs_regex_engine(&self) -> bool {
         matches!(self, Self::Engine { .. })
     }
 
@@ -92,7 +92,7 @@ impl Plan {
         }
     }
 
-    pub(super) fn matches_all(&self) -> bool {
+    pub(super) fn matches_every_string(&self) -> bool {
         let is_empty = |part: &Part| matches!(part, Part::Literal(text) if text.is_empty());
         match self {
             Self::Gaps(gaps) => {
@@ -105,9 +105,9 @@ impl Plan {
 
 impl Gaps {
     fn matches(&self, text: &str) -> bool {
-        let Some(rest) = self.first.strip_from_start(text) else { return false };
+        let Some(rest) = self.first.strip_matching_prefix(text) else { return false };
         let Some(last) = &self.last else { return rest.is_empty() };
-        let Some(mut rest) = last.strip_from_end(rest) else { return false };
+        let Some(mut rest) = last.strip_matching_suffix(rest) else { return false };
         for part in &self.middle {
             // Take the leftmost match, which leaves the most text for the remaining parts.
             match part.skip_past_first_match(rest) {
@@ -129,7 +129,7 @@ impl Part {
     }
 
     /// Returns the rest of `text` if it starts with this pattern part.
-    fn strip_from_start<'t>(&self, text: &'t str) -> Option<&'t str> {
+    fn strip_matching_prefix<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
             Self::Literal(literal) => text.strip_prefix(literal.as_str()),
             Self::Dotted(characters) => {
@@ -146,7 +146,7 @@ impl Part {
     }
 
     /// Returns the rest of `text` if it ends with this pattern part.
-    fn strip_from_end<'t>(&self, text: &'t str) -> Option<&'t str> {
+    fn strip_matching_suffix<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
             Self::Literal(literal) => text.strip_suffix(literal.as_str()),
             Self::Dotted(characters) => {
@@ -166,7 +166,9 @@ impl Part {
     fn skip_past_first_match<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
             Self::Literal(literal) => text.find(literal.as_str()).map(|at| &text[at + literal.len()..]),
-            Self::Dotted(_) => text.char_indices().find_map(|(at, _)| self.strip_from_start(&text[at..])),
+            Self::Dotted(_) => {
+                text.char_indices().find_map(|(at, _)| self.strip_matching_prefix(&text[at..]))
+            }
         }
     }
 }
@@ -179,7 +181,7 @@ fn common_prefix(texts: &[String]) -> String {
 
 /// Returns all strings that `node` matches, if they can be listed. `is_root` means that `node` is
 /// the whole expression.
-fn enumerate_matches(node: &Node, is_root: bool) -> Option<Vec<String>> {
+fn enumerate_matching_strings(node: &Node, is_root: bool) -> Option<Vec<String>> {
     match node {
         Node::Empty => Some(vec![String::new()]),
         Node::Literal { c, fold: false } => Some(vec![c.to_string()]),
@@ -194,12 +196,12 @@ fn enumerate_matches(node: &Node, is_root: bool) -> Option<Vec<String>> {
             }
             Some(texts)
         }
-        Node::Capture { inner, .. } => enumerate_matches(inner, is_root),
+        Node::Capture { inner, .. } => enumerate_matching_strings(inner, is_root),
         Node::Concat(nodes) => {
             let nodes = if is_root { strip_anchors(nodes) } else { nodes };
             let mut texts = vec![String::new()];
             for node in nodes {
-                let parts = enumerate_matches(node, false)?;
+                let parts = enumerate_matching_strings(node, false)?;
                 let count = texts.len().checked_mul(parts.len())?;
                 let bytes: usize = texts.iter().map(String::len).sum::<usize>() * parts.len();
                 if count > MAX_PRODUCT.max(texts.len()) && (texts.len() > 1 || parts.len() > MAX_ALTERNATIVES)
@@ -221,7 +223,7 @@ fn enumerate_matches(node: &Node, is_root: bool) -> Option<Vec<String>> {
         Node::Alternate(nodes) => {
             let mut texts = Vec::new();
             for node in nodes {
-                texts.extend(enumerate_matches(node, is_root)?);
+                texts.extend(enumerate_matching_strings(node, is_root)?);
                 if texts.len() > MAX_ALTERNATIVES {
                     return None;
                 }
@@ -229,7 +231,7 @@ fn enumerate_matches(node: &Node, is_root: bool) -> Option<Vec<String>> {
             Some(texts)
         }
         Node::Repeat { inner, min: 0, max: Some(1), .. } => {
-            let mut texts = enumerate_matches(inner, false)?;
+            let mut texts = enumerate_matching_strings(inner, false)?;
             texts.push(String::new());
             Some(texts)
         }
@@ -258,10 +260,10 @@ fn split_at_wildcards(node: &Node) -> Option<Gaps> {
     match node {
         Node::Concat(nodes) => {
             for node in strip_anchors(nodes) {
-                collect_pattern_parts(node, &mut parts)?;
+                collect_text_between_wildcards(node, &mut parts)?;
             }
         }
-        _ => collect_pattern_parts(node, &mut parts)?,
+        _ => collect_text_between_wildcards(node, &mut parts)?,
     }
 
     let mut parts = parts.into_iter().map(Part::new);
@@ -273,16 +275,16 @@ fn split_at_wildcards(node: &Node) -> Option<Gaps> {
     Some(Gaps { first, middle, last })
 }
 
-fn collect_pattern_parts(node: &Node, parts: &mut Vec<Vec<Option<char>>>) -> Option<()> {
+fn collect_text_between_wildcards(node: &Node, parts: &mut Vec<Vec<Option<char>>>) -> Option<()> {
     let current = parts.last_mut()?;
     match node {
         Node::Empty => {}
         Node::Literal { c, fold: false } => current.push(Some(*c)),
         Node::Any { newline: true } => current.push(None),
-        Node::Capture { inner, .. } => collect_pattern_parts(inner, parts)?,
+        Node::Capture { inner, .. } => collect_text_between_wildcards(inner, parts)?,
         Node::Concat(nodes) => {
             for node in nodes {
-                collect_pattern_parts(node, parts)?;
+                collect_text_between_wildcards(node, parts)?;
             }
         }
         Node::Repeat { inner, min, max: None, .. } if matches!(**inner, Node::Any { newline: true }) => {

@@ -66,7 +66,7 @@ struct Flags {
 
 /// A regex group whose closing parenthesis has not been parsed yet.
 struct OpenGroup {
-    /// The flags to restore when the group closes.
+    /// The regex flags to restore at the group's closing parenthesis.
     flags: Flags,
     /// `Some(name)` if this is a capture group.
     capture: Option<Option<String>>,
@@ -74,7 +74,8 @@ struct OpenGroup {
     branch: Vec<Node>,
     /// The largest product of nested repetition counts in the group.
     weight: u32,
-    /// The product of nested repetition counts of the last item of the current branch.
+    /// The product of the nested repetition counts in the last expression of the current
+    /// alternation branch, such as 6 for `(a{2}){3}`.
     last_weight: u32,
 }
 
@@ -89,13 +90,13 @@ impl OpenGroup {
         self.weight = self.weight.max(weight);
     }
 
-    fn end_branch(&mut self) {
+    fn end_alternation_branch(&mut self) {
         let branch = std::mem::take(&mut self.branch);
         self.branches.push(concat_nodes(branch));
     }
 
-    fn into_node_and_weight(mut self) -> (Node, u32) {
-        self.end_branch();
+    fn into_node_and_repeat_product(mut self) -> (Node, u32) {
+        self.end_alternation_branch();
         let inner = match self.branches.len() {
             1 => self.branches.pop().unwrap_or(Node::Empty),
             _ => Node::Alternate(self.branches),
@@ -146,17 +147,17 @@ pub(super) fn parse(pattern: &str) -> Result<Node, RegexError> {
             '(' if parser.remaining_input().starts_with("(?") => parser.parse_flags_or_group()?,
             '(' => {
                 parser.offset += 1;
-                parser.open_group(Some(None))?;
+                parser.begin_regex_group(Some(None))?;
             }
-            ')' => parser.close_group()?,
+            ')' => parser.end_regex_group()?,
             '|' => {
                 parser.offset += 1;
-                parser.current.end_branch();
+                parser.current.end_alternation_branch();
             }
             '^' => {
                 parser.offset += 1;
                 let is_multi_line = parser.flags.multi_line;
-                parser.push_assertion(if is_multi_line {
+                parser.push_zero_width_assertion(if is_multi_line {
                     Assertion::BeginLine
                 } else {
                     Assertion::BeginText
@@ -165,7 +166,11 @@ pub(super) fn parse(pattern: &str) -> Result<Node, RegexError> {
             '$' => {
                 parser.offset += 1;
                 let is_multi_line = parser.flags.multi_line;
-                parser.push_assertion(if is_multi_line { Assertion::EndLine } else { Assertion::EndText });
+                parser.push_zero_width_assertion(if is_multi_line {
+                    Assertion::EndLine
+                } else {
+                    Assertion::EndText
+                });
             }
             '.' => {
                 parser.offset += 1;
@@ -180,7 +185,7 @@ pub(super) fn parse(pattern: &str) -> Result<Node, RegexError> {
                     '+' => (1, None),
                     _ => (0, Some(1)),
                 };
-                parser.apply_repetition(start, last_repeat, min, max)?;
+                parser.wrap_last_item_in_repetition(start, last_repeat, min, max)?;
                 repeat = Some(start);
             }
             '{' => match parser.parse_repeat_counts() {
@@ -191,9 +196,12 @@ pub(super) fn parse(pattern: &str) -> Result<Node, RegexError> {
                 Some((min, max)) => {
                     let is_valid = min <= MAX_REPEAT && max.is_none_or(|max| max <= MAX_REPEAT && min <= max);
                     if !is_valid {
-                        return Err(RegexError::new("invalid repeat count", parser.consumed_since(start)));
+                        return Err(RegexError::new(
+                            "invalid repeat count",
+                            parser.pattern_consumed_since(start),
+                        ));
                     }
-                    parser.apply_repetition(start, last_repeat, min, max)?;
+                    parser.wrap_last_item_in_repetition(start, last_repeat, min, max)?;
                     repeat = Some(start);
                 }
             },
@@ -209,7 +217,7 @@ pub(super) fn parse(pattern: &str) -> Result<Node, RegexError> {
     if !parser.outer_groups.is_empty() {
         return Err(RegexError::new("missing closing )", pattern));
     }
-    Ok(parser.current.into_node_and_weight().0)
+    Ok(parser.current.into_node_and_repeat_product().0)
 }
 
 impl<'a> Parser<'a> {
@@ -217,7 +225,7 @@ impl<'a> Parser<'a> {
         &self.pattern[self.offset..]
     }
 
-    fn consumed_since(&self, start: usize) -> &'a str {
+    fn pattern_consumed_since(&self, start: usize) -> &'a str {
         &self.pattern[start..self.offset]
     }
 
@@ -253,11 +261,11 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn push_assertion(&mut self, assertion: Assertion) {
+    fn push_zero_width_assertion(&mut self, assertion: Assertion) {
         self.current.push(Node::Assertion(assertion), 1);
     }
 
-    fn open_group(&mut self, capture: Option<Option<String>>) -> Result<(), RegexError> {
+    fn begin_regex_group(&mut self, capture: Option<Option<String>>) -> Result<(), RegexError> {
         if self.outer_groups.len() >= MAX_DEPTH {
             return Err(RegexError::new("expression nests too deeply", self.pattern));
         }
@@ -266,14 +274,14 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    fn close_group(&mut self) -> Result<(), RegexError> {
+    fn end_regex_group(&mut self) -> Result<(), RegexError> {
         let Some(outer) = self.outer_groups.pop() else {
             return Err(RegexError::new("unexpected )", self.pattern));
         };
         self.offset += 1;
         let group = std::mem::replace(&mut self.current, outer);
         self.flags = group.flags;
-        let (node, weight) = group.into_node_and_weight();
+        let (node, weight) = group.into_node_and_repeat_product();
         self.current.push(node, weight);
         Ok(())
     }
@@ -294,7 +302,7 @@ impl<'a> Parser<'a> {
                 return Err(RegexError::new("invalid named capture", &text[..=end]));
             }
             self.offset += end + 1;
-            return self.open_group(Some(Some(name.to_owned())));
+            return self.begin_regex_group(Some(Some(name.to_owned())));
         }
 
         self.offset += 2;
@@ -313,7 +321,7 @@ impl<'a> Parser<'a> {
                 }
                 ':' | ')' if is_enabling || has_flag => {
                     if c == ':' {
-                        self.open_group(None)?;
+                        self.begin_regex_group(None)?;
                     }
                     self.flags = flags;
                     return Ok(());
@@ -322,12 +330,12 @@ impl<'a> Parser<'a> {
             }
             has_flag = true;
         }
-        Err(RegexError::new("invalid or unsupported Perl syntax", self.consumed_since(start)))
+        Err(RegexError::new("invalid or unsupported Perl syntax", self.pattern_consumed_since(start)))
     }
 
-    /// Applies a repetition operator to the last item. The operator starts at `start` and has been
-    /// consumed, except for a trailing `?`.
-    fn apply_repetition(
+    /// Applies a repetition operator such as `*` to the last parsed subexpression. The operator
+    /// starts at `start` and has been consumed, except for a trailing `?`.
+    fn wrap_last_item_in_repetition(
         &mut self,
         start: usize,
         last_repeat: Option<usize>,
@@ -338,11 +346,12 @@ impl<'a> Parser<'a> {
         if let Some(last_repeat) = last_repeat {
             return Err(RegexError::new(
                 "invalid nested repetition operator",
-                self.consumed_since(last_repeat),
+                self.pattern_consumed_since(last_repeat),
             ));
         }
 
-        let missing = RegexError::new("missing argument to repetition operator", self.consumed_since(start));
+        let missing =
+            RegexError::new("missing argument to repetition operator", self.pattern_consumed_since(start));
         let inner = Box::new(self.current.branch.pop().ok_or(missing)?);
 
         let is_counted =
@@ -354,7 +363,7 @@ impl<'a> Parser<'a> {
         };
         let weight = self.current.last_weight.saturating_mul(factor);
         if is_counted && weight > MAX_REPEAT {
-            return Err(RegexError::new("invalid repeat count", self.consumed_since(start)));
+            return Err(RegexError::new("invalid repeat count", self.pattern_consumed_since(start)));
         }
 
         self.current.push(Node::Repeat { inner, min, max, greedy }, weight);
@@ -399,13 +408,13 @@ impl<'a> Parser<'a> {
 
         if let Some(assertion) = assertion {
             self.offset += 2;
-            self.push_assertion(assertion);
+            self.push_zero_width_assertion(assertion);
             return Ok(());
         }
 
         if let Some(item) = self.parse_class_escape()? {
             if self.flags.fold {
-                self.enforce_large_class_limit()?;
+                self.count_large_char_class()?;
             }
             let node = Node::Class { items: vec![item], negated: false, fold: self.flags.fold };
             self.current.push(node, 1);
@@ -431,7 +440,7 @@ impl<'a> Parser<'a> {
         Ok(Some(ClassItem::Ascii { ranges, negated }))
     }
 
-    fn enforce_large_class_limit(&mut self) -> Result<(), RegexError> {
+    fn count_large_char_class(&mut self) -> Result<(), RegexError> {
         self.large_classes += 1;
         if self.large_classes > MAX_LARGE_CLASSES {
             return Err(RegexError::new("expression too large", self.pattern));
@@ -440,13 +449,13 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_unicode_class(&mut self, mut negated: bool) -> Result<ClassItem, RegexError> {
-        self.enforce_large_class_limit()?;
+        self.count_large_char_class()?;
         let start = self.offset;
         self.offset += 2;
 
         let fail = |part: &str| Err(RegexError::new("invalid character class range", part));
         let mut name = match self.next_char() {
-            None => return fail(self.consumed_since(start)),
+            None => return fail(self.pattern_consumed_since(start)),
             Some('{') => {
                 let Some(end) = self.remaining_input().find('}') else { return fail(&self.pattern[start..]) };
                 let name = &self.remaining_input()[..end];
@@ -460,7 +469,7 @@ impl<'a> Parser<'a> {
             (name, negated) = (plain, !negated);
         }
         if !unicode::is_known_unicode_class(name) {
-            return fail(self.consumed_since(start));
+            return fail(self.pattern_consumed_since(start));
         }
         Ok(ClassItem::Unicode { name: name.to_owned(), negated })
     }
@@ -495,7 +504,7 @@ impl<'a> Parser<'a> {
             _ if c.is_ascii() && !c.is_ascii_alphanumeric() => Some(u32::from(c)),
             _ => None,
         };
-        code.ok_or_else(|| RegexError::new("invalid escape sequence", self.consumed_since(start)))
+        code.ok_or_else(|| RegexError::new("invalid escape sequence", self.pattern_consumed_since(start)))
     }
 
     /// Parses the digits after `\x`: two hexadecimal digits, or any number of them in braces.
@@ -545,7 +554,7 @@ impl<'a> Parser<'a> {
                     if high < low {
                         return Err(RegexError::new(
                             "invalid character class range",
-                            self.consumed_since(range_start),
+                            self.pattern_consumed_since(range_start),
                         ));
                     }
                 }
@@ -556,7 +565,7 @@ impl<'a> Parser<'a> {
         self.offset += 1;
         let fold = self.flags.fold;
         if fold {
-            self.enforce_large_class_limit()?;
+            self.count_large_char_class()?;
         }
         self.current.push(Node::Class { items, negated, fold }, 1);
         Ok(())

@@ -110,8 +110,9 @@ fn pattern_size_and_nesting_depth_are_limited() {
 
 #[test]
 fn literal_sets_are_detected() {
-    let set =
-        |pattern: &str| Regex::compile_without_captures(pattern).unwrap().set_matches().map(|s| s.join(" "));
+    let set = |pattern: &str| {
+        Regex::compile_without_captures(pattern).unwrap().matching_literal_set().map(|s| s.join(" "))
+    };
     for (pattern, expected) in [
         ("a", Some("a")),
         ("b|a|b", Some("a b")),
@@ -131,7 +132,7 @@ fn literal_sets_are_detected() {
 
     let large: Vec<String> = (0..20_000).map(|i| format!("instance-{i}:9100")).collect();
     let regex = Regex::compile_without_captures(&large.join("|")).unwrap();
-    assert_eq!(regex.set_matches().unwrap().len(), 20_000);
+    assert_eq!(regex.matching_literal_set().unwrap().len(), 20_000);
     assert!(regex.is_match("instance-777:9100") && !regex.is_match("instance-x:9100"));
     assert_eq!(regex.literal_prefix(), "instance-");
 }
@@ -165,8 +166,8 @@ fn prefix_suffix_and_substring_patterns_match_correctly() {
         assert_eq!(Regex::compile_without_captures(pattern).unwrap().literal_prefix(), prefix, "{pattern}");
     }
 
-    assert!(Regex::compile_without_captures(".*").unwrap().matches_all());
-    assert!(!Regex::compile_without_captures(".+").unwrap().matches_all());
+    assert!(Regex::compile_without_captures(".*").unwrap().matches_any_string());
+    assert!(!Regex::compile_without_captures(".+").unwrap().matches_any_string());
 }
 
 #[test]
@@ -231,7 +232,7 @@ proptest! {
             if expected {
                 prop_assert!(text.starts_with(fast.literal_prefix()));
             }
-            if let Some(set) = fast.set_matches() {
+            if let Some(set) = fast.matching_literal_set() {
                 prop_assert_eq!(set.contains(text), expected);
             }
         }

@@ -11,7 +11,7 @@ use super::syntax::{Assertion, ClassItem, Node};
 /// compiles to much less.
 pub(super) fn to_anchored_pattern(node: &Node, for_bytes: bool) -> String {
     let mut writer = Writer { out: String::from("\\A(?:"), names: Vec::new(), for_bytes };
-    writer.write_node(node);
+    writer.write_regex_node(node);
     writer.out.push_str(")\\z");
     writer.out
 }
@@ -19,7 +19,7 @@ pub(super) fn to_anchored_pattern(node: &Node, for_bytes: bool) -> String {
 /// Translates `node` without anchors, for searching within a text.
 pub(super) fn to_unanchored_pattern(node: &Node) -> String {
     let mut writer = Writer { out: String::new(), names: Vec::new(), for_bytes: false };
-    writer.write_node(node);
+    writer.write_regex_node(node);
     writer.out
 }
 
@@ -31,7 +31,7 @@ struct Writer {
 }
 
 impl Writer {
-    fn write_node(&mut self, node: &Node) {
+    fn write_regex_node(&mut self, node: &Node) {
         match node {
             Node::Empty => self.out.push_str("(?:)"),
             Node::Literal { c, fold: false } => self.write_code_point(u32::from(*c)),
@@ -40,7 +40,7 @@ impl Writer {
                 self.write_code_point(u32::from(*c));
                 self.out.push(')');
             }
-            Node::Class { items, negated, fold } => self.write_class(items, *negated, *fold),
+            Node::Class { items, negated, fold } => self.write_character_class(items, *negated, *fold),
             Node::Any { newline: true } => self.out.push_str("(?s:.)"),
             Node::Any { newline: false } => self.out.push_str("[^\\n]"),
             Node::Assertion(assertion) => self.out.push_str(match assertion {
@@ -63,16 +63,16 @@ impl Writer {
                     self.out.push('>');
                     self.names.push(name.clone());
                 }
-                self.write_node(inner);
+                self.write_regex_node(inner);
                 self.out.push(')');
             }
-            Node::Concat(nodes) => nodes.iter().for_each(|node| self.write_concat_item(node)),
+            Node::Concat(nodes) => nodes.iter().for_each(|node| self.write_regex_concatenation_operand(node)),
             Node::Alternate(nodes) => {
                 for (index, node) in nodes.iter().enumerate() {
                     if index > 0 {
                         self.out.push('|');
                     }
-                    self.write_node(node);
+                    self.write_regex_node(node);
                 }
             }
             Node::Repeat { inner, min: min @ (0 | 1), max: None, .. }
@@ -82,12 +82,12 @@ impl Writer {
                 if *min == 1 {
                     // The one mandatory repetition of `+` must match a whole character; otherwise
                     // adjacent items could share the bytes of one character.
-                    self.write_node(inner);
+                    self.write_regex_node(inner);
                 }
             }
             Node::Repeat { inner, min, max, greedy } => {
                 self.out.push_str("(?:");
-                self.write_node(inner);
+                self.write_regex_node(inner);
                 self.out.push(')');
                 // Writing into a String cannot fail.
                 let _ = match (min, max) {
@@ -113,7 +113,7 @@ impl Writer {
             Node::Any { newline: false } => self.out.push_str("(?-u:[^\\n])"),
             Node::Class { items, negated: true, fold: false } if items.iter().all(is_ascii) => {
                 self.out.push_str("(?-u:");
-                self.write_class(items, true, false);
+                self.write_character_class(items, true, false);
                 self.out.push(')');
             }
             _ => return false,
@@ -122,13 +122,13 @@ impl Writer {
     }
 
     /// Writes an item of a concatenation, wrapping an alternation in a group.
-    fn write_concat_item(&mut self, node: &Node) {
+    fn write_regex_concatenation_operand(&mut self, node: &Node) {
         if matches!(node, Node::Alternate(_)) {
             self.out.push_str("(?:");
-            self.write_node(node);
+            self.write_regex_node(node);
             self.out.push(')');
         } else {
-            self.write_node(node);
+            self.write_regex_node(node);
         }
     }
 
@@ -140,14 +140,14 @@ impl Writer {
         }
     }
 
-    fn write_class(&mut self, items: &[ClassItem], negated: bool, fold: bool) {
+    fn write_character_class(&mut self, items: &[ClassItem], negated: bool, fold: bool) {
         let mut body = Writer { out: String::new(), names: Vec::new(), for_bytes: self.for_bytes };
         if fold {
             for range in fold::case_folded_class(items).ranges() {
-                body.write_range(u32::from(range.start()), u32::from(range.end()));
+                body.write_code_point_range(u32::from(range.start()), u32::from(range.end()));
             }
         } else {
-            items.iter().for_each(|item| body.write_class_item(item));
+            items.iter().for_each(|item| body.write_character_class_item(item));
         }
 
         match (body.out.is_empty(), negated) {
@@ -161,12 +161,14 @@ impl Writer {
         }
     }
 
-    fn write_class_item(&mut self, item: &ClassItem) {
+    fn write_character_class_item(&mut self, item: &ClassItem) {
         match item {
-            ClassItem::Range(low, high) => self.write_range(*low, *high),
+            ClassItem::Range(low, high) => self.write_code_point_range(*low, *high),
             ClassItem::Ascii { ranges, negated } => {
                 self.out.push_str(if *negated { "[^" } else { "[" });
-                ranges.iter().for_each(|(low, high)| self.write_range(u32::from(*low), u32::from(*high)));
+                ranges
+                    .iter()
+                    .for_each(|(low, high)| self.write_code_point_range(u32::from(*low), u32::from(*high)));
                 self.out.push(']');
             }
             // `Cs` is the class of surrogates. They never occur in text, and the regex crate does
@@ -181,7 +183,7 @@ impl Writer {
     }
 
     /// Writes a range of code points, excluding surrogates.
-    fn write_range(&mut self, low: u32, high: u32) {
+    fn write_code_point_range(&mut self, low: u32, high: u32) {
         for (from, to) in [(low, high.min(0xd7ff)), (low.max(0xe000), high)] {
             if from <= to {
                 self.write_code_point(from);

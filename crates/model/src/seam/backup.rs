@@ -15,7 +15,7 @@ pub struct BackupPlan {
 /// A stream of the pieces of a snapshot transfer, in the encoding that the storage format
 /// specifies.
 pub trait PieceStream: Send {
-    /// Returns the next piece of the snapshot, or `None` after the last one.
+    /// Returns the next block of bytes of the Raft group's snapshot, or `None` after the last one.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>>;
 }
 

@@ -11,13 +11,13 @@ const NOT_INLINE: u64 = u64::MAX;
 pub trait MemoryAccount: std::fmt::Debug + Send + Sync {
     /// Grows the query's total usage to `used` bytes. May wait briefly for other queries to free
     /// memory.
-    fn grow_to(&self, used: u64) -> Result<(), Failure>;
+    fn grow_memory_usage_to(&self, used: u64) -> Result<(), Failure>;
 
     /// Reduces the query's total usage to `used` bytes.
-    fn shrink_to(&self, used: u64);
+    fn shrink_memory_usage_to(&self, used: u64);
 
     /// Fails if the query must yield its memory to other queries.
-    fn check_preempted(&self) -> Result<(), Failure>;
+    fn fail_if_preempted_for_memory(&self) -> Result<(), Failure>;
 }
 
 /// The resource limits of one query. 0 means no limit.
@@ -53,8 +53,8 @@ pub struct QueryBudget {
     account: Option<Arc<dyn MemoryAccount>>,
     samples: AtomicU64,
     received_bytes: AtomicU64,
-    /// The number of samples' worth of work that may still run on the shared thread in
-    /// [`QueryBudget::try_inline`], or [`NOT_INLINE`] outside it.
+    /// The work, measured in samples read, that the query may still do on the shared thread in
+    /// [`QueryBudget::try_run_on_shared_thread`]; [`NOT_INLINE`] outside that call.
     inline_allowance: AtomicU64,
     yield_hook: fn(usize),
 }
@@ -62,12 +62,12 @@ pub struct QueryBudget {
 impl QueryBudget {
     /// Creates a budget with a memory limit of `limit_bytes` (0 = no limit).
     pub fn new(limit_bytes: u64) -> Arc<Self> {
-        Self::new_cooperative(QueryLimits::from_memory_limit(limit_bytes), None, |_| ())
+        Self::new_with_yield_hook(QueryLimits::from_memory_limit(limit_bytes), None, |_| ())
     }
 
     /// Creates a budget that takes its memory from `account`. Every check calls `yield_hook` with
     /// the number of series just processed, so that the query's thread can let other work run.
-    pub fn new_cooperative(
+    pub fn new_with_yield_hook(
         limits: QueryLimits,
         account: Option<Arc<dyn MemoryAccount>>,
         yield_hook: fn(usize),
@@ -103,18 +103,18 @@ impl QueryBudget {
         self.stopped.store(true, Ordering::Relaxed);
     }
 
-    /// Fails if the query should stop. Call it every few thousand samples, without holding a lock
-    /// that writers need.
+    /// Fails if the query was cancelled, timed out, was preempted or exceeded its sample limit.
+    /// Call it every few thousand samples, without holding a lock that writers need.
     #[inline]
-    pub fn check_may_continue(&self) -> Result<(), Failure> {
-        self.check_after_series(1)
+    pub fn check_cancellation_and_limits(&self) -> Result<(), Failure> {
+        self.check_cancellation_and_limits_after_series(1)
     }
 
-    /// Fails if the query should stop, like [`Self::check_may_continue`], for a caller that has
-    /// just processed `series` series at once.
-    pub fn check_after_series(&self, series: usize) -> Result<(), Failure> {
+    /// Fails if the query should stop, like [`Self::check_cancellation_and_limits`], for a caller
+    /// that has just processed `series` series at once.
+    pub fn check_cancellation_and_limits_after_series(&self, series: usize) -> Result<(), Failure> {
         if !self.stopped.load(Ordering::Relaxed) {
-            self.account.iter().try_for_each(|account| account.check_preempted())?;
+            self.account.iter().try_for_each(|account| account.fail_if_preempted_for_memory())?;
             self.check_sample_limit()?;
             (self.yield_hook)(series);
             return Ok(());
@@ -138,9 +138,9 @@ impl QueryBudget {
     }
 
     /// Tries to run `work` inline, that is, on a shared thread where it must neither block nor
-    /// [exceed](Self::charge_inline_work) `allowance`. Returns `None` if it would; the work must
-    /// then be restarted on another thread.
-    pub fn try_inline<T>(&self, allowance: u64, work: impl FnOnce() -> T) -> Option<T> {
+    /// [exceed](Self::charge_shared_thread_work) `allowance`. Returns `None` if it would; the work
+    /// must then be restarted on another thread.
+    pub fn try_run_on_shared_thread<T>(&self, allowance: u64, work: impl FnOnce() -> T) -> Option<T> {
         let samples = self.samples_read();
         self.inline_allowance.store(allowance, Ordering::Relaxed);
         let result = work();
@@ -151,17 +151,18 @@ impl QueryBudget {
         Some(result)
     }
 
-    /// Whether the query is running inside [`Self::try_inline`].
+    /// Whether the query is running inside [`Self::try_run_on_shared_thread`].
     #[inline]
-    pub fn is_inline(&self) -> bool {
+    pub fn is_on_shared_thread(&self) -> bool {
         self.inline_allowance.load(Ordering::Relaxed) != NOT_INLINE
     }
 
     /// Deducts upcoming work, equivalent to reading `samples` samples, from the allowance of
-    /// [`Self::try_inline`]. Fails only if the query runs inline and its allowance is used up.
+    /// [`Self::try_run_on_shared_thread`]. Fails only inside that call, once the allowance is used
+    /// up.
     #[inline]
-    pub fn charge_inline_work(&self, samples: u64) -> Result<(), Failure> {
-        if !self.is_inline() {
+    pub fn charge_shared_thread_work(&self, samples: u64) -> Result<(), Failure> {
+        if !self.is_on_shared_thread() {
             return Ok(());
         }
         let remaining = self.inline_allowance.load(Ordering::Relaxed).saturating_sub(samples);
@@ -174,9 +175,9 @@ impl QueryBudget {
     }
 
     /// Declares an upcoming wait for a lock or the disk, or work of unknown size. Fails only inside
-    /// [`Self::try_inline`], where neither is allowed.
-    pub fn check_may_block(&self) -> Result<(), Failure> {
-        self.charge_inline_work(u64::MAX)
+    /// [`Self::try_run_on_shared_thread`], where neither is allowed.
+    pub fn fail_if_blocking_is_forbidden(&self) -> Result<(), Failure> {
+        self.charge_shared_thread_work(u64::MAX)
     }
 
     /// Charges `bytes` of memory to the query. Fails if the budget is exhausted.
@@ -193,14 +194,14 @@ impl QueryBudget {
                 ),
             ));
         }
-        self.account.iter().try_for_each(|account| account.grow_to(used))
+        self.account.iter().try_for_each(|account| account.grow_memory_usage_to(used))
     }
 
     /// Releases `bytes` of memory charged earlier.
     pub fn release_memory(&self, bytes: u64) {
         self.used_bytes.fetch_sub(bytes.min(self.used_bytes.load(Ordering::Relaxed)), Ordering::Relaxed);
         if let Some(account) = &self.account {
-            account.shrink_to(self.used_bytes());
+            account.shrink_memory_usage_to(self.used_bytes());
         }
     }
 
@@ -246,16 +247,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inline_work_that_is_too_large_or_blocks_is_rolled_back() {
+    fn query_work_on_a_shared_thread_is_rolled_back_if_it_is_too_large_or_blocks() {
         let budget = QueryBudget::unlimited();
         let read = |samples| {
             budget.count_samples(samples);
-            budget.charge_inline_work(samples).is_ok()
+            budget.charge_shared_thread_work(samples).is_ok()
         };
-        assert_eq!(budget.try_inline(10, || read(4) && read(5)), Some(true));
-        assert_eq!(budget.try_inline(10, || read(4) && read(6)), None);
-        assert_eq!(budget.try_inline(10, || (budget.check_may_block().is_ok(), read(0))), None);
+        assert_eq!(budget.try_run_on_shared_thread(10, || read(4) && read(5)), Some(true));
+        assert_eq!(budget.try_run_on_shared_thread(10, || read(4) && read(6)), None);
+        assert_eq!(
+            budget.try_run_on_shared_thread(10, || (budget.fail_if_blocking_is_forbidden().is_ok(), read(0))),
+            None
+        );
         assert_eq!(budget.samples_read(), 9);
-        assert!(read(1 << 40) && budget.check_may_block().is_ok());
+        assert!(read(1 << 40) && budget.fail_if_blocking_is_forbidden().is_ok());
     }
 }

@@ -44,10 +44,10 @@ pub struct CardinalityReport {
 /// The contribution of one label to the series count.
 #[derive(Debug, Default)]
 pub struct LabelFocus {
-    /// The number of series that would remain distinct without the label.
+    /// The number of series that would remain distinct if the analysed label were dropped.
     pub series_without: u64,
-    /// The number of distinct values of the label in each job.
+    /// The number of distinct values of the analysed label in each job.
     pub values_by_job: BTreeMap<String, u64>,
-    /// A few example values of the label.
+    /// A few example values of the analysed label.
     pub examples: Vec<String>,
 }

@@ -89,7 +89,9 @@ pub struct ShardStatus {
     pub missing: usize,
 }
 
-fn fail_as_unsupported<T: Send + 'static>(feature: &str) -> BoxFuture<'static, Result<T, Failure>> {
+fn unsupported_feature_error_future<T: Send + 'static>(
+    feature: &str,
+) -> BoxFuture<'static, Result<T, Failure>> {
     Box::pin(std::future::ready(Err(Failure::invalid(format!("this node has no {feature}")))))
 }
 
@@ -160,7 +162,7 @@ pub trait ClusterView: Send + Sync {
 
     /// Changes cluster-wide settings atomically. Returns `Ok` once the change is committed. Fails
     /// with [`crate::Code::Invalid`] on invalid keys or values.
-    fn change_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>>;
+    fn change_cluster_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>>;
 
     /// Transfers the leadership of a shard to `node` (a name or id). Returns `Ok` once another node
     /// leads.
@@ -179,7 +181,7 @@ pub trait ClusterView: Send + Sync {
         to: String,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let _ = (shard, from, to);
-        fail_as_unsupported("shard replicas")
+        unsupported_feature_error_future("shard replicas")
     }
 
     /// Drains a node, or lets it hold replicas again if `drained` is false. Returns `Ok` once the
@@ -193,7 +195,7 @@ pub trait ClusterView: Send + Sync {
         fewer_zones: bool,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let _ = (node, drained, fewer_zones);
-        fail_as_unsupported("nodes that can be drained")
+        unsupported_feature_error_future("nodes that can be drained")
     }
 
     /// Rebalances shard replicas over the nodes. With `dry_run`, only returns all moves needed to
@@ -201,12 +203,12 @@ pub trait ClusterView: Send + Sync {
     /// none is left to start.
     fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
         let _ = dry_run;
-        fail_as_unsupported("shard replicas")
+        unsupported_feature_error_future("shard replicas")
     }
 
     /// Returns notices for the operator, one sentence each, such as an expiring certificate, a
     /// removed node, or replicas that are rebuilt because the data directory was stale.
-    fn operator_notices(&self) -> Vec<String> {
+    fn admin_status_notices(&self) -> Vec<String> {
         Vec::new()
     }
 

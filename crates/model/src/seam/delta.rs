@@ -1,20 +1,23 @@
-//! Identifies a sample with delta temporality on its way to a shard's leader, which must
+//! Identifies an OTLP sample with delta temporality on its way to a shard's leader, which must
 //! distinguish a retry from another sender's equal delta.
 //!
 //! The identity is sent in the start timestamp field, as a value far before any real time. The
 //! leader stores a receipt in the same field. Messages and files therefore keep their format, and
 //! older nodes see a very early start.
 
-/// The upper bound (about 7000 BC) of the start timestamps that are not times, but encode the
-/// identity or the receipt of a delta sample.
+/// Start timestamps up to this value (about 7000 BC) are not times. They encode what is needed to
+/// recognise a retried OTLP delta sample: the identity that it is sent with, or the receipt that
+/// the shard's leader stores.
 pub const DELTA_RECEIPTS: i64 = -(1 << 48);
 /// The start timestamp with which a shard's leader marks the first sample of a series that a limit had rejected.
 pub const ADMITTED_LATE: i64 = DELTA_RECEIPTS;
-/// Start timestamps up to this one are packed [`DeltaOrigin`]s.
+/// Start timestamps up to this value are not times, but encode a [`DeltaOrigin`], which identifies
+/// an OTLP delta sample.
 const MAX_PACKED_ORIGIN: i64 = -(1 << 60);
 
 const AGE_BITS: u32 = 20;
-/// The bit offset of the data point's hash. The bits between it and the age are unused.
+/// The bit offset of the data point's hash in an encoded [`DeltaOrigin`]. The bits between the hash
+/// and `age_ms` are unused.
 const POINT_SHIFT: u32 = 36;
 
 /// Returns the start timestamp of a stored sample as users see it; 0 = unknown.
@@ -72,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delta_identity_round_trips_through_the_start_timestamp_and_is_hidden_from_users() {
+    fn otlp_delta_hash_and_interval_round_trip_in_a_start_timestamp_hidden_from_users() {
         let now = 1_700_000_000_000;
         for (start, hash, age_ms) in [(now - 60_000, u64::MAX, 60_000), (0, 0, 0), (1, 7, 0), (now + 1, 7, 0)]
         {

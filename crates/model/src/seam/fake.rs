@@ -93,7 +93,7 @@ struct MemoryIter<'a> {
 impl SeriesIter for MemoryIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         out.clear();
-        self.request.budget.check_may_continue()?;
+        self.request.budget.check_cancellation_and_limits()?;
         let Some(data) = self.remaining.next() else { return Ok(false) };
         out.labels = data.labels.clone();
 
@@ -167,7 +167,7 @@ impl SeriesSource for MemorySource {
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        request.budget.check_may_continue()?;
+        request.budget.check_cancellation_and_limits()?;
         let matching = self.exemplars.iter().filter(|(labels, _)| {
             request.matchers.iter().all(|m| m.matches(labels.get(m.name()).unwrap_or("")))
         });

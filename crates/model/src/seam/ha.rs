@@ -23,28 +23,28 @@ pub struct HaConfig {
 impl HaConfig {
     /// Returns the labels that identify an HA pair.
     pub fn cluster_labels(&self) -> impl Iterator<Item = &str> {
-        configured_or_default_labels(self.cluster_label.as_deref(), &CLUSTER_LABELS)
+        configured_or_default_ha_label_names(self.cluster_label.as_deref(), &CLUSTER_LABELS)
     }
 
     /// Returns the labels that identify an HA replica. The first one that a series has is used.
     pub fn replica_labels(&self) -> impl Iterator<Item = &str> {
-        configured_or_default_labels(self.replica_label.as_deref(), &REPLICA_LABELS)
+        configured_or_default_ha_label_names(self.replica_label.as_deref(), &REPLICA_LABELS)
     }
 
     /// Returns the replica that sent a series, if the series has a replica label.
     pub fn ha_replica_of_series(&self, labels: &Labels) -> Option<HaReplica> {
         let name = self.replica_labels().find_map(|name| labels.get(name))?.to_owned();
-        let pair = labels.filter_by_name(|name| self.cluster_labels().any(|cluster| cluster == name));
+        let pair = labels.filter_labels_by_name(|name| self.cluster_labels().any(|cluster| cluster == name));
         Some(HaReplica { pair, name })
     }
 
     /// Returns `labels` without the replica labels, as they are stored.
     pub fn without_replica_labels(&self, labels: &Labels) -> Labels {
-        labels.filter_by_name(|name| self.replica_labels().all(|replica| replica != name))
+        labels.filter_labels_by_name(|name| self.replica_labels().all(|replica| replica != name))
     }
 }
 
-fn configured_or_default_labels<'a>(
+fn configured_or_default_ha_label_names<'a>(
     configured: Option<&'a str>,
     defaults: &'a [&'a str],
 ) -> impl Iterator<Item = &'a str> {

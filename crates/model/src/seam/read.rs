@@ -23,8 +23,8 @@ pub struct SelectRequest {
     pub budget: Arc<QueryBudget>,
 }
 
-/// The parts of the selected series that the caller will use. A source may ignore this and return
-/// more.
+/// The labels and samples of the selected series that the caller will use. A [`SeriesSource`] may
+/// ignore this and return more.
 #[derive(Clone, Debug, Default)]
 pub struct Projection {
     /// If set, the caller needs only the labels with these names. Series that differ in other
@@ -46,25 +46,25 @@ pub enum Terms<'n> {
 }
 
 impl Terms<'_> {
-    /// Returns the first `limit` (0 = all) label names or values that `source`
-    /// [provides](SeriesSource::add_label_terms), sorted.
-    pub fn collect_sorted(
+    /// Returns the first `limit` (0 = all) label names or values of `source`, sorted; see
+    /// [`SeriesSource::add_label_names_or_values`].
+    pub fn collect_sorted_names_or_values(
         self,
         source: &dyn SeriesSource,
         request: &SelectRequest,
         limit: usize,
     ) -> Result<StringList, Failure> {
-        if request.budget.is_inline() {
-            source.charge_label_lookup(request, self)?;
+        if request.budget.is_on_shared_thread() {
+            source.charge_label_lookup_to_budget(request, self)?;
         }
         let mut terms = StringSet::default();
-        source.add_label_terms(request, self, limit, &mut terms)?;
+        source.add_label_names_or_values(request, self, limit, &mut terms)?;
         Ok(terms.into_sorted(limit))
     }
 }
 
-/// A task to run on one shard of a source. It receives the shard and a callback to invoke once the
-/// work proves worth more threads. It returns whether to continue with other shards.
+/// A task to run on one shard of a [`SeriesSource`]. It receives the shard and a callback to invoke
+/// once the work proves worth more threads. It returns whether to continue with other shards.
 pub type ShardWork<'w> = dyn Fn(&dyn SeriesSource, &dyn Fn()) -> bool + Sync + 'w;
 
 /// The samples of one series in ascending time order, without duplicate timestamps. Each timestamp
@@ -81,10 +81,10 @@ pub struct SeriesData {
     pub histograms: Vec<(u32, Arc<Histogram>)>,
     /// The start (created) timestamps, one per timestamp, 0 = unknown; empty if none is known.
     pub starts: Vec<i64>,
-    /// The runs of float samples that the source left out, as ascending (timestamp of the preceding
-    /// sample, number omitted) pairs. Up to the next returned sample, the values do not decrease
-    /// and no window begins or ends. Set only for [`Windows::is_increase`], and never together with
-    /// histograms.
+    /// The runs of float samples that the [`SeriesSource`] left out, as ascending (timestamp of the
+    /// preceding sample, number omitted) pairs. Up to the next returned sample, the values do not
+    /// decrease and no evaluation window begins or ends. Set only for [`Windows::is_increase`], and
+    /// never together with histograms.
     pub omitted: Vec<(i64, usize)>,
 }
 
@@ -163,8 +163,9 @@ pub trait SeriesSource: Send + Sync {
     /// particular order.
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure>;
 
-    /// Like [`SeriesSource::select`], for a caller that uses only the parts in `projection`.
-    fn select_projected<'a>(
+    /// Like [`SeriesSource::select`], for a caller that uses only the labels and samples that
+    /// `projection` names.
+    fn select_with_projection<'a>(
         &'a self,
         request: &SelectRequest,
         projection: &Projection,
@@ -173,14 +174,15 @@ pub trait SeriesSource: Send + Sync {
         self.select(request)
     }
 
-    /// Whether the source declares its work and its blocking waits to the request's budget in
-    /// advance, and so may be read [inline](QueryBudget::try_inline) on a shared thread.
+    /// Whether these series may be read [inline](QueryBudget::try_inline), on a shared async
+    /// runtime thread. That requires declaring all work and blocking waits to the request's budget
+    /// in advance.
     fn supports_inline_reads(&self) -> bool {
         false
     }
 
     /// Runs `work` on each shard, in any order and possibly in parallel, and returns true. Does
-    /// nothing and returns false unless the source consists of shards that keep all samples of all
+    /// nothing and returns false unless `self` consists of shards that keep all samples of all
     /// series with the same placement key together.
     fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
         let _ = work;
@@ -200,17 +202,22 @@ pub trait SeriesSource: Send + Sync {
     fn label_values(&self, request: &SelectRequest, name: &str, limit: usize)
     -> Result<Vec<String>, Failure>;
 
-    /// [Charges](QueryBudget::charge_inline_work) the work of [`SeriesSource::add_label_terms`] to
-    /// the budget of an inline query in advance. All shards do so before any of them starts.
-    fn charge_label_lookup(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
+    /// [Charges](QueryBudget::charge_inline_work) the work of
+    /// [`SeriesSource::add_label_names_or_values`] in advance to the budget of a query that runs on
+    /// an async runtime thread. All shards do so before any of them starts.
+    fn charge_label_lookup_to_budget(
+        &self,
+        request: &SelectRequest,
+        terms: Terms<'_>,
+    ) -> Result<(), Failure> {
         let _ = terms;
-        request.budget.check_may_block()
+        request.budget.fail_if_blocking_is_forbidden()
     }
 
     /// Adds the result of [`SeriesSource::label_names`] or [`SeriesSource::label_values`] to
     /// `found`, in any order and possibly exceeding `limit`. Names or values that are already in
     /// `found` may be skipped.
-    fn add_label_terms(
+    fn add_label_names_or_values(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
@@ -265,7 +272,7 @@ pub trait ShardReader: Send + Sync {
     /// Whether a series may have samples of `range` in more than one shard, as when the range spans
     /// several versions of the shard map. Returning true is always correct, but makes reads more
     /// expensive.
-    fn shards_may_overlap(&self, range: TimeRange) -> bool {
+    fn series_may_span_shards(&self, range: TimeRange) -> bool {
         let _ = range;
         true
     }
@@ -273,7 +280,7 @@ pub trait ShardReader: Send + Sync {
     /// Returns the version of the shard map that [`ShardReader::shards_for_selector`] and
     /// [`ShardReader::group_shards_by_node`] use. A query fragment carries this version, and the
     /// node that runs the fragment compares it with its own.
-    fn epoch(&self) -> Epoch {
+    fn shard_map_epoch(&self) -> Epoch {
         Epoch(0)
     }
 
@@ -286,7 +293,7 @@ pub trait ShardReader: Send + Sync {
 
     /// Returns the subject and verb of a message about unavailable `shards`: "shard 3 is", "region
     /// eu is".
-    fn describe_shards(&self, shards: &[ShardId]) -> String {
+    fn format_unavailable_shards(&self, shards: &[ShardId]) -> String {
         let names: Vec<String> = shards.iter().map(ToString::to_string).collect();
         let (word, verb) = if shards.len() == 1 { ("shard", "is") } else { ("shards", "are") };
         format!("{word} {} {verb}", names.join(", "))
@@ -299,8 +306,8 @@ pub trait ShardReader: Send + Sync {
     }
 
     /// Whether other shards may hold duplicates of the series of `shard`, regardless of
-    /// [`ShardReader::shards_may_overlap`].
-    fn may_have_duplicates(&self, shard: ShardId) -> bool {
+    /// [`ShardReader::series_may_span_shards`].
+    fn may_share_series_with_other_shards(&self, shard: ShardId) -> bool {
         let _ = shard;
         false
     }
@@ -346,5 +353,5 @@ pub trait FragmentRunner: Send + Sync {
 
     /// Returns the budget for reading raw series or labels for another node, within the memory of
     /// this node's queries.
-    fn budget_for_remote_read(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget>;
+    fn budget_for_peer_read(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget>;
 }

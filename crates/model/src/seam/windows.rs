@@ -32,7 +32,7 @@ impl Windows {
 
     /// Returns the first window that ends at `time` or later.
     pub fn first_window_ending_at_or_after(&self, time: i64) -> Option<TimeRange> {
-        let shift = self.offset_to_next_edge(self.first.until, time)?;
+        let shift = self.offset_to_next_window_boundary(self.first.until, time)?;
         Some(TimeRange { after: self.first.after + shift, until: self.first.until + shift })
     }
 
@@ -42,15 +42,16 @@ impl Windows {
     }
 
     /// Whether a window begins or ends between `first` and `last`.
-    pub fn has_edge_between(&self, first: i64, last: i64) -> bool {
-        let has_edge =
-            |edge: i64| self.offset_to_next_edge(edge, first).is_some_and(|shift| edge + shift < last);
+    pub fn has_window_boundary_between(&self, first: i64, last: i64) -> bool {
+        let has_edge = |edge: i64| {
+            self.offset_to_next_window_boundary(edge, first).is_some_and(|shift| edge + shift < last)
+        };
         has_edge(self.first.after) || has_edge(self.first.until)
     }
 
     /// Returns the distance from `edge`, the start or end of the first window, to the same edge of
     /// the earliest window in which that edge is at `time` or later.
-    fn offset_to_next_edge(&self, edge: i64, time: i64) -> Option<i64> {
+    fn offset_to_next_window_boundary(&self, edge: i64, time: i64) -> Option<i64> {
         let steps = if time <= edge { 0 } else { time.abs_diff(edge).div_ceil(self.step) };
         (steps < self.count).then(|| (steps * self.step).cast_signed())
     }
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn window_queries_match_an_explicit_list_of_time_ranges() {
+    fn window_overlap_and_boundary_checks_match_brute_force() {
         for width in [1, 3, 5, 12] {
             let windows = Windows::new((10, 20), 5, width).unwrap();
             let ranges = [10, 15, 20].map(|until| TimeRange { after: until - width, until });
@@ -70,7 +71,7 @@ mod tests {
                 let inside = ranges.map(|range| (first..=last).filter(|t| range.contains(*t)).count() as i64);
                 assert_eq!(windows.overlaps_range(first, last), inside.iter().any(|n| *n > 0));
                 assert_eq!(
-                    windows.has_edge_between(first, last),
+                    windows.has_window_boundary_between(first, last),
                     inside.iter().any(|n| *n > 0 && *n <= last - first)
                 );
             }

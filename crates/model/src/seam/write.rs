@@ -20,8 +20,8 @@ pub const MAX_ENTRY_BYTES: usize = 8 << 20;
 /// buffer.
 pub type DecodeLabels = fn(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError>;
 
-/// Resolves the labels of a batch whose regions hold only label digests. Few series of a batch are
-/// new to the consumer, so few need resolving.
+/// Resolves the labels of a write batch whose buffer holds only a digest of each series' labels.
+/// Few series of a batch are new to the consumer, so few need resolving.
 pub trait LabelResolver: std::fmt::Debug + Send + Sync {
     /// Returns the encoded labels that the digest in the byte range `region` stands for.
     fn resolve_labels(&self, region: &Range<u32>) -> Vec<u8>;
@@ -33,9 +33,9 @@ pub trait LabelResolver: std::fmt::Debug + Send + Sync {
 /// One series of a [`WriteBatch`].
 #[derive(Clone, Debug, Default)]
 pub struct BatchSeries {
-    /// The region of the buffer that holds the labels, in the batch's label encoding or as a
-    /// digest. The same bytes always mean the same series, so they serve as a cache key; two
-    /// different regions may mean the same series.
+    /// The byte range of the batch's buffer that holds the series' labels, encoded or as a digest.
+    /// The same bytes always mean the same series, so they serve as a cache key; different bytes
+    /// may also mean the same series.
     pub labels: Range<u32>,
     /// The range of the series' floats in the batch's `samples`.
     pub samples: Range<u32>,
@@ -105,7 +105,7 @@ pub struct WriteBatch {
     /// Whether the batch came by remote write. HA pairs are deduplicated only in such batches.
     pub is_remote_write: bool,
     /// The producer of the batch. Scrapes and imports need not set it: see
-    /// [`Self::effective_origin`].
+    /// [`Self::effective_write_origin`].
     pub origin: WriteOrigin,
 }
 
@@ -134,7 +134,7 @@ impl WriteBatch {
     }
 
     /// Returns the producer of the batch, inferring scrapes and imports.
-    pub fn effective_origin(&self) -> WriteOrigin {
+    pub fn effective_write_origin(&self) -> WriteOrigin {
         match self.origin {
             WriteOrigin::External if self.scrape.is_some() => WriteOrigin::Scrape,
             WriteOrigin::External if self.backfill => WriteOrigin::Import,
@@ -216,7 +216,7 @@ impl WeakSeriesRef {
 }
 
 /// Marks a batch as the complete result of one scrape of one target. The shard's leader writes
-/// staleness markers to the slots that this target wrote before and that are absent now.
+/// staleness markers to the series that this target wrote before and that are absent now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrapeMark {
     /// The id of the target: a stable hash of the job name and the target's labels after
@@ -229,7 +229,7 @@ pub struct ScrapeMark {
 /// Decodes canonical label bytes (see [`Labels`]).
 pub fn decode_canonical_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError> {
     into.clear();
-    for (name, value) in &Labels::from_canonical(region)? {
+    for (name, value) in &Labels::from_canonical_bytes(region)? {
         into.set(name, value);
     }
     Ok(())
@@ -275,7 +275,8 @@ pub enum RejectReason {
     OutOfOrder,
     /// The histogram is internally inconsistent.
     InvalidHistogram,
-    /// The sample was written under an older lease or epoch than the shard accepts.
+    /// The sample was rejected because its writer's lease or ownership epoch is older than the
+    /// shard accepts.
     Fenced,
     /// An exemplar that is older than the newest one of its series.
     OutOfOrderExemplar,
@@ -310,7 +311,8 @@ impl RejectReason {
     }
 }
 
-/// The sample that was stored for a delta: the sum of all deltas of its series so far.
+/// The cumulative sample that was stored for an OTLP delta sample: the sum of all deltas of its
+/// series so far.
 #[derive(Clone, Debug)]
 pub struct RunningTotal {
     /// The index of the running total's series in the batch.
@@ -334,7 +336,8 @@ pub struct WriteReport {
     pub first_reasons: Vec<String>,
     /// An example rejection message for each reason, if the sink has one.
     pub examples: BTreeMap<RejectReason, String>,
-    /// The running totals of a batch of deltas, in time order for each series.
+    /// The cumulative samples that were stored for a batch of OTLP delta samples, in time order for
+    /// each series.
     pub totals: Vec<RunningTotal>,
 }
 
@@ -354,9 +357,9 @@ pub trait SampleSink: Send + Sync {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>>;
 
     /// Replaces the samples that the batch's series have in the range with those of the batch, and
-    /// returns a report for each part. After an error, both the old and the new samples may be
-    /// missing.
-    fn replace_range(
+    /// returns a report for each affected shard. After an error, both the old and the new samples
+    /// may be missing.
+    fn replace_samples_in_range(
         &self,
         _: WriteBatch,
         _: crate::TimeRange,
@@ -370,8 +373,8 @@ pub trait SampleSink: Send + Sync {
 pub enum ShardSeries {
     /// A series identified by the ref that the shard's leader assigned earlier.
     Known(SeriesRef),
-    /// A series for which the router has no ref. The leader looks it up by its labels or creates
-    /// it.
+    /// A series whose ref (its id in the shard) the sending node does not know. The shard's leader
+    /// looks it up by its labels or creates it.
     New {
         /// The labels of the new series.
         labels: Labels,
@@ -387,8 +390,8 @@ pub struct ShardBatch {
     pub tenant: Option<TenantId>,
     /// Epoch of the shard map that the router used.
     pub epoch: Epoch,
-    /// The leadership incarnation of the shard in which the batch's series refs were assigned; 0 if
-    /// the batch has no refs.
+    /// Identifies the period of the shard's leadership in which the batch's series refs were
+    /// assigned; 0 if the batch has no refs.
     pub incarnation: u64,
     /// The XOR of the label hashes (`Labels::hash128`) of the series that are sent as a
     /// [`SeriesRef`], with which the leader verifies the refs.
@@ -441,7 +444,8 @@ pub struct ShardBatch {
 /// The response to a committed [`ShardBatch`].
 #[derive(Clone, Debug, Default)]
 pub struct ShardReport {
-    /// The leadership incarnation of the shard in which `refs` are valid.
+    /// Identifies the period of the shard's leadership in which the series refs in `refs` are
+    /// valid.
     pub incarnation: u64,
     /// One ref for each series of the batch, in order; `None` where the series was rejected.
     pub refs: Vec<Option<SeriesRef>>,
@@ -456,15 +460,16 @@ pub struct ShardReport {
     /// The message for the first [`RejectReason::SeriesLimit`] rejection. Older nodes cannot decode
     /// a report that has one.
     pub exceeded_limit: Option<String>,
-    /// The running totals of a batch of deltas, in time order for each series.
+    /// The cumulative samples that were stored for a batch of OTLP delta samples, in time order for
+    /// each series.
     pub totals: Vec<RunningTotal>,
 }
 
 /// Why a [`ShardBatch`] was not committed.
 #[derive(Clone, Debug)]
 pub enum ShardWriteError {
-    /// The refs are unknown to the leader, because it restarted or they belong to another
-    /// incarnation. Resend the batch with labels.
+    /// The series refs are unknown to the shard's leader, because it restarted or they were
+    /// assigned in another period of leadership. Resend the batch with labels.
     UnknownRefs,
     /// The router's shard map is older or newer than the shard's. Refresh the map and route the
     /// batch again.

@@ -40,7 +40,7 @@ impl fmt::Display for ObjectRef {
 pub(super) type Rejections = BTreeMap<ObjectRef, String>;
 
 /// Maintains a Kubernetes event for each rejected object. Never returns.
-pub(super) async fn publish_rejections(
+pub(super) async fn publish_rejected_object_events(
     rejected: &watch::Sender<Rejections>,
     config: &watch::Sender<Option<OperatorConfig>>,
 ) -> Infallible {
@@ -50,7 +50,7 @@ pub(super) async fn publish_rejections(
         let config = config.borrow().clone();
         if let Some(config) = config {
             for (object, reason) in &current {
-                if let Err(error) = create_event(&config.access, object, reason).await {
+                if let Err(error) = create_kubernetes_event(&config.access, object, reason).await {
                     tracing::warn!(%object, %error, "failed to create a Kubernetes event for a rejected object");
                 }
             }
@@ -62,14 +62,18 @@ pub(super) async fn publish_rejections(
 
 /// Returns the hash that names the Kubernetes event for a rejected object. It depends on the order
 /// of the fields of `object` and of the variants of its kind, but not on their names.
-fn hash_event(object: &ObjectRef, reason: &str) -> u64 {
+fn kubernetes_event_name_hash(object: &ObjectRef, reason: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((object, reason))
 }
 
-async fn create_event(access: &Access, object: &ObjectRef, reason: &str) -> Result<bool, ApiError> {
+async fn create_kubernetes_event(
+    access: &Access,
+    object: &ObjectRef,
+    reason: &str,
+) -> Result<bool, ApiError> {
     let ObjectRef { kind, namespace, name, uid } = object;
     // Every node computes the same event name, so that only one Kubernetes event is created.
-    let hash = hash_event(object, reason);
+    let hash = kubernetes_event_name_hash(object, reason);
     let now = model::time::format_rfc3339(SystemClock::new().now_ms());
 
     let event = json!({
@@ -81,7 +85,7 @@ async fn create_event(access: &Access, object: &ObjectRef, reason: &str) -> Resu
         "source": {"component": "isobar"}, "count": 1, "firstTimestamp": now, "lastTimestamp": now,
     });
     ApiClient::new(access)?
-        .create_object(&format!("/api/v1/namespaces/{}/events", percent_encode(namespace)), &event)
+        .create_kubernetes_object(&format!("/api/v1/namespaces/{}/events", percent_encode(namespace)), &event)
         .await
 }
 
@@ -93,6 +97,6 @@ mod tests {
     fn event_name_hash_is_stable() {
         let object =
             ObjectRef { kind: Kind::Probe, namespace: "a".into(), name: "b".into(), uid: "c".into() };
-        assert_eq!(hash_event(&object, "d"), 5_270_859_359_141_849_314);
+        assert_eq!(kubernetes_event_name_hash(&object, "d"), 5_270_859_359_141_849_314);
     }
 }

@@ -28,22 +28,23 @@ impl Parser<'_> {
         match self.token.kind {
             Kind::LeftParen => {
                 self.consume_token()?;
-                let inner = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
+                let inner = self.parse_with_depth_limit(|p| p.parse_duration_expr(0, context))?;
                 self.expect_token(Kind::RightParen, Some(context))?;
                 let start = inner.span.start;
-                Ok(self.apply_sign(minus, sign.span, wrap_in_parens(inner, start)))
+                Ok(self.apply_unary_sign_to_duration(minus, sign.span, wrap_in_parens(inner, start)))
             }
             Kind::Operator(BinaryOp::Add | BinaryOp::Sub) => {
-                self.count_operator(sign.span)?;
-                let operand = self.parse_nested(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
-                let signed = self.apply_sign(minus, sign.span, operand);
-                let duration = self.parse_duration_operators(signed, 0, context)?;
+                self.count_operator_against_limit(sign.span)?;
+                let operand =
+                    self.parse_with_depth_limit(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
+                let signed = self.apply_unary_sign_to_duration(minus, sign.span, operand);
+                let duration = self.parse_duration_binary_operators(signed, 0, context)?;
                 self.fail_on_lex_error(duration)
             }
             _ => {
                 if let Kind::Number | Kind::Duration = self.token.kind {
                     let literal = self.parse_duration_literal()?;
-                    return Ok(self.apply_sign(minus, sign.span, literal));
+                    return Ok(self.apply_unary_sign_to_duration(minus, sign.span, literal));
                 }
                 // A signed `step()`, `range()`, `min_of(…)` or `max_of(…)` after `offset` is the
                 // only case in which Prometheus keeps a unary plus in a duration expression.
@@ -63,7 +64,7 @@ impl Parser<'_> {
     /// Parses a number or duration literal without checking its range.
     fn parse_duration_literal(&mut self) -> ParseResult<DurationExpr> {
         let token = self.token;
-        let (seconds, is_duration) = self.number_value(token);
+        let (seconds, is_duration) = self.parse_number_or_duration_token(token);
         self.consume_token()?;
         Ok(DurationExpr { kind: DurationKind::Number(seconds, is_duration), span: token.span })
     }
@@ -78,16 +79,17 @@ impl Parser<'_> {
         let first = match self.peek_sign() {
             None => self.parse_duration_primary(context)?,
             Some(minus) => {
-                self.count_operator(self.token.span)?;
+                self.count_operator_against_limit(self.token.span)?;
                 let sign = self.consume_token()?;
-                let operand = self.parse_nested(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
-                self.apply_sign(minus, sign.span, operand)
+                let operand =
+                    self.parse_with_depth_limit(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
+                self.apply_unary_sign_to_duration(minus, sign.span, operand)
             }
         };
-        self.parse_duration_operators(first, min_precedence, context)
+        self.parse_duration_binary_operators(first, min_precedence, context)
     }
 
-    fn parse_duration_operators(
+    fn parse_duration_binary_operators(
         &mut self,
         mut lhs: DurationExpr,
         min_precedence: u8,
@@ -110,10 +112,10 @@ impl Parser<'_> {
             }
 
             let operator = self.token.span;
-            self.count_operator(operator)?;
+            self.count_operator_against_limit(operator)?;
             self.consume_token()?;
             let rhs = if op == BinaryOp::Pow {
-                self.parse_nested(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?
+                self.parse_with_depth_limit(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?
             } else {
                 self.parse_duration_expr(level + 1, context)?
             };
@@ -144,7 +146,7 @@ impl Parser<'_> {
         let first = self.token;
         match first.kind {
             Kind::Number | Kind::Duration => {
-                let (seconds, is_duration) = self.number_value(first);
+                let (seconds, is_duration) = self.parse_number_or_duration_token(first);
                 self.consume_token()?;
                 let literal =
                     DurationExpr { kind: DurationKind::Number(seconds, is_duration), span: first.span };
@@ -152,7 +154,7 @@ impl Parser<'_> {
             }
             Kind::LeftParen => {
                 self.consume_token()?;
-                let inner = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
+                let inner = self.parse_with_depth_limit(|p| p.parse_duration_expr(0, context))?;
                 self.expect_token(Kind::RightParen, Some(context))?;
                 Ok(wrap_in_parens(inner, first.span.start))
             }
@@ -164,11 +166,11 @@ impl Parser<'_> {
             }
             Kind::Word(word @ (Word::MinOf | Word::MaxOf)) => {
                 self.consume_token()?;
-                self.count_operator(first.span)?;
+                self.count_operator_against_limit(first.span)?;
                 self.expect_token(Kind::LeftParen, Some(context))?;
-                let lhs = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
+                let lhs = self.parse_with_depth_limit(|p| p.parse_duration_expr(0, context))?;
                 self.expect_token(Kind::Comma, Some(context))?;
-                let rhs = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
+                let rhs = self.parse_with_depth_limit(|p| p.parse_duration_expr(0, context))?;
                 self.expect_token(Kind::RightParen, Some(context))?;
                 let op = if word == Word::MinOf { DurationOp::MinOf } else { DurationOp::MaxOf };
                 let span = Span { start: first.span.start, end: self.last_end };
@@ -188,7 +190,12 @@ impl Parser<'_> {
     }
 
     /// Applies a sign to `operand`. A minus is folded into literals, and a plus is dropped.
-    fn apply_sign(&mut self, minus: bool, sign: Span, operand: DurationExpr) -> DurationExpr {
+    fn apply_unary_sign_to_duration(
+        &mut self,
+        minus: bool,
+        sign: Span,
+        operand: DurationExpr,
+    ) -> DurationExpr {
         let span = Span { start: sign.start, end: operand.span.end };
         match operand.kind {
             DurationKind::Number(seconds, is_duration) => {

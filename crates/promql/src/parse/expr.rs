@@ -40,11 +40,11 @@ impl Parser<'_> {
                 break;
             }
 
-            self.count_operator(self.token.span)?;
+            self.count_operator_against_limit(self.token.span)?;
             self.consume_token()?;
             let (matching, return_bool) = self.parse_binary_modifiers()?;
             let rhs = if op == BinaryOp::Pow {
-                self.parse_nested(|p| p.parse_expr(POWER_PRECEDENCE))?
+                self.parse_with_depth_limit(|p| p.parse_expr(POWER_PRECEDENCE))?
             } else {
                 self.parse_expr(level + 1)?
             };
@@ -71,7 +71,7 @@ impl Parser<'_> {
         };
 
         let sign = self.consume_token()?;
-        let operand = self.parse_nested(|p| p.parse_expr(POWER_PRECEDENCE))?;
+        let operand = self.parse_with_depth_limit(|p| p.parse_expr(POWER_PRECEDENCE))?;
         let span = Span { start: sign.span.start, end: operand.span.end };
         let kind = match operand.kind {
             ExprKind::Number { value, is_duration } => {
@@ -163,7 +163,7 @@ impl Parser<'_> {
         match self.token.kind {
             Kind::Number | Kind::Duration => {
                 let token = self.token;
-                let value = self.number_value(token).0;
+                let value = self.parse_number_or_duration_token(token).0;
                 self.consume_token()?;
                 Ok(value)
             }
@@ -175,7 +175,7 @@ impl Parser<'_> {
         let first = self.token;
         match first.kind {
             Kind::Number | Kind::Duration => {
-                let (value, is_duration) = self.number_value(first);
+                let (value, is_duration) = self.parse_number_or_duration_token(first);
                 self.consume_token()?;
                 Ok(Expr { kind: ExprKind::Number { value, is_duration }, span: first.span })
             }
@@ -189,7 +189,7 @@ impl Parser<'_> {
             }
             Kind::LeftParen => {
                 self.consume_token()?;
-                let inner = self.parse_nested(|p| p.parse_expr(0))?;
+                let inner = self.parse_with_depth_limit(|p| p.parse_expr(0))?;
                 let last = self.expect_token(Kind::RightParen, None)?;
                 let span = Span { start: first.span.start, end: last.span.end };
                 Ok(Expr { kind: ExprKind::Paren(Box::new(inner)), span })
@@ -236,7 +236,7 @@ impl Parser<'_> {
             return Ok(args);
         }
 
-        args.push(self.parse_nested(|p| p.parse_expr(0))?);
+        args.push(self.parse_with_depth_limit(|p| p.parse_expr(0))?);
         while self.token.kind == Kind::Comma {
             let comma = self.consume_token()?;
             if self.token.kind == Kind::Error {
@@ -246,7 +246,7 @@ impl Parser<'_> {
                 self.diagnostics.push(comma.span, "trailing commas not allowed in function call args");
                 break;
             }
-            args.push(self.parse_nested(|p| p.parse_expr(0))?);
+            args.push(self.parse_with_depth_limit(|p| p.parse_expr(0))?);
         }
 
         self.expect_token(Kind::RightParen, None)?;

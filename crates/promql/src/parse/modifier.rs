@@ -66,14 +66,14 @@ impl Parser<'_> {
             self.diagnostics.push(brackets, "no @ modifiers allowed before range");
         }
 
-        let (range_ms, range_expr) = into_ms_or_expr(range);
+        let (range_ms, range_expr) = duration_into_ms_or_expr(range);
         let matrix = MatrixSelector { selector: *selector, selector_span: base.span, range_ms, range_expr };
         Ok(Expr { kind: ExprKind::Matrix(Box::new(matrix)), span })
     }
 
     /// Parses the rest of a subquery after its colon.
     fn parse_subquery(&mut self, expr: Expr, range: DurationExpr) -> ParseResult<Expr> {
-        self.count_operator(self.token.span)?;
+        self.count_operator_against_limit(self.token.span)?;
         let step = if self.token.kind == Kind::RightBracket {
             None
         } else {
@@ -84,8 +84,8 @@ impl Parser<'_> {
 
         let close = self.expect_token(Kind::RightBracket, Some(AFTER_STEP))?;
         let span = Span { start: expr.span.start, end: close.span.end };
-        let (range_ms, range_expr) = into_ms_or_expr(range);
-        let (step_ms, step_expr) = step.map_or((0, None), into_ms_or_expr);
+        let (range_ms, range_expr) = duration_into_ms_or_expr(range);
+        let (step_ms, step_expr) = step.map_or((0, None), duration_into_ms_or_expr);
         let modifiers = Modifiers::default();
         let subquery = Subquery { expr, range_ms, range_expr, step_ms, step_expr, modifiers };
         Ok(Expr { kind: ExprKind::Subquery(Box::new(subquery)), span })
@@ -104,7 +104,7 @@ impl Parser<'_> {
     fn set_offset(&mut self, expr: &mut Expr, offset: DurationExpr) {
         let span = expr.span;
         let end = self.last_end;
-        let Some(modifiers) = modifiers_mut(expr) else {
+        let Some(modifiers) = selector_or_subquery_modifiers_mut(expr) else {
             let message = "offset modifier must be preceded by an instant vector selector or range vector selector or a subquery";
             self.diagnostics.push(span, message);
             return;
@@ -141,7 +141,7 @@ impl Parser<'_> {
 
         let span = expr.span;
         let end = self.last_end;
-        match modifiers_mut(expr) {
+        match selector_or_subquery_modifiers_mut(expr) {
             None => {
                 let message = "@ modifier must be preceded by an instant vector selector or range vector selector or a subquery";
                 self.diagnostics.push(span, message);
@@ -178,7 +178,7 @@ impl Parser<'_> {
     }
 }
 
-fn modifiers_mut(expr: &mut Expr) -> Option<&mut Modifiers> {
+fn selector_or_subquery_modifiers_mut(expr: &mut Expr) -> Option<&mut Modifiers> {
     match &mut expr.kind {
         ExprKind::Selector(selector) => Some(&mut selector.modifiers),
         ExprKind::Matrix(matrix) => Some(&mut matrix.selector.modifiers),
@@ -189,7 +189,7 @@ fn modifiers_mut(expr: &mut Expr) -> Option<&mut Modifiers> {
 
 /// Converts a duration literal to milliseconds. Any other duration, including a literal below one
 /// millisecond, stays an expression.
-fn into_ms_or_expr(duration: DurationExpr) -> (i64, Option<DurationExpr>) {
+fn duration_into_ms_or_expr(duration: DurationExpr) -> (i64, Option<DurationExpr>) {
     match duration.kind {
         DurationKind::Number(seconds, _) if seconds_to_ms(seconds) != 0 => (seconds_to_ms(seconds), None),
         _ => (0, Some(duration)),

@@ -66,7 +66,7 @@ impl Parser<'_> {
             Kind::EqualRegex => MatchOp::Regex,
             Kind::NotRegex => MatchOp::NotRegex,
             _ if name.kind == Kind::String => {
-                let value = self.string_value(name);
+                let value = self.unquote_string_token(name);
                 matchers.push(Matcher::equal(METRIC_NAME, value));
                 return Ok(());
             }
@@ -79,7 +79,7 @@ impl Parser<'_> {
         }
         let value = self.token;
         let label = self.label_name_from_token(name);
-        let text = self.string_value(value);
+        let text = self.unquote_string_token(value);
         match Matcher::new(label, op, text) {
             Ok(matcher) => matchers.push(matcher),
             Err(error) => {
@@ -94,7 +94,7 @@ impl Parser<'_> {
     /// Returns the label name that an identifier or string token denotes.
     fn label_name_from_token(&mut self, token: Token) -> String {
         match token.kind {
-            Kind::String => self.string_value(token),
+            Kind::String => self.unquote_string_token(token),
             _ => self.span_text(token.span).to_owned(),
         }
     }
@@ -120,7 +120,7 @@ impl Parser<'_> {
     fn parse_grouping_label(&mut self) -> ParseResult<String> {
         let token = self.token;
         let (label, valid) = if token.kind == Kind::String {
-            let label = self.string_value(token);
+            let label = self.unquote_string_token(token);
             let valid = !label.is_empty();
             (label, valid)
         } else if token.kind.is_grouping_label() {
@@ -176,7 +176,7 @@ impl Parser<'_> {
                     return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "string")));
                 }
                 let label = self.label_name_from_token(name);
-                let text = self.string_value(value);
+                let text = self.unquote_string_token(value);
                 if label.is_empty() {
                     return self.abort_with_error(name.span, "a label name is empty");
                 }
@@ -187,7 +187,7 @@ impl Parser<'_> {
                 builder.set(&label, &text);
                 self.consume_token()?;
             } else if name.kind == Kind::String {
-                let value = self.string_value(name);
+                let value = self.unquote_string_token(name);
                 builder.set(METRIC_NAME, &value);
             } else {
                 return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "\"=\"")));

@@ -40,7 +40,7 @@ pub(super) fn parse_histogram(values: &mut ValueParser<'_>) -> Result<(Histogram
         }
 
         let start = values.position;
-        let key = values.read_word();
+        let key = values.read_identifier();
         if key.is_empty() {
             return Err(values.unexpected_char_error(ERROR_CONTEXT, Some(EXPECTED_KEY)));
         }
@@ -51,12 +51,12 @@ pub(super) fn parse_histogram(values: &mut ValueParser<'_>) -> Result<(Histogram
         if !values.consume_byte_if(b':') {
             return Err((start, "missing `:` for histogram descriptor".to_owned()));
         }
-        fields.parse_field(values, key, start)?;
+        fields.parse_histogram_literal_field(values, key, start)?;
     }
 }
 
 impl LiteralFields {
-    fn parse_field(
+    fn parse_histogram_literal_field(
         &mut self,
         values: &mut ValueParser<'_>,
         key: &str,
@@ -80,7 +80,7 @@ impl LiteralFields {
             "n_offset" => self.negative_offset = parse_integer(values)?,
             "counter_reset_hint" => {
                 let word_start = values.position;
-                let word = values.read_word();
+                let word = values.read_identifier();
                 self.hint_set = true;
                 h.reset_hint = match word.to_ascii_lowercase().as_str() {
                     "unknown" => ResetHint::Unknown,

@@ -21,7 +21,8 @@ pub struct StartTimestamps {
 pub fn parse_start_timestamps(line: &str, options: &ParseOptions) -> Option<Result<StartTimestamps, String>> {
     let line = line.trim();
     let metric_end = leading_metric_length(line);
-    // Without braces, `leading_metric_length` counts `@st` as part of the metric name.
+    // If the line has no label braces, `leading_metric_length` counts the suffix `@st` as part of
+    // the metric name.
     let (metric, values) = match line[metric_end..].strip_prefix("@st") {
         Some(values) => (&line[..metric_end], values),
         None => (line[..metric_end].strip_suffix("@st")?, &line[metric_end..]),

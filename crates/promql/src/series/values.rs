@@ -22,7 +22,7 @@ impl<'a> ValueParser<'a> {
     }
 
     /// Parses all values up to the end of the text.
-    pub(super) fn parse_all_items(&mut self) -> Result<Vec<SeriesItem>, ValueError> {
+    pub(super) fn parse_all_series_values(&mut self) -> Result<Vec<SeriesItem>, ValueError> {
         let mut items = Vec::new();
         loop {
             let spaced = self.skip_spaces();
@@ -32,11 +32,11 @@ impl<'a> ValueParser<'a> {
             if !spaced {
                 return Err(self.unexpected_char_error("series values", None));
             }
-            items.push(self.parse_series_item()?);
+            items.push(self.parse_value_or_repetition()?);
         }
     }
 
-    fn parse_series_item(&mut self) -> Result<SeriesItem, ValueError> {
+    fn parse_value_or_repetition(&mut self) -> Result<SeriesItem, ValueError> {
         let (first, change, implied) = match self.peek_byte() {
             Some(b'_') => {
                 self.position += 1;
@@ -84,7 +84,7 @@ impl<'a> ValueParser<'a> {
     /// Parses a number, `stale`, `inf` or `nan`.
     fn parse_value(&mut self) -> Result<f64, ValueError> {
         let start = self.position;
-        let word = self.read_word();
+        let word = self.read_identifier();
         if word.is_empty() {
             return self.parse_signed_number();
         }
@@ -113,7 +113,7 @@ impl<'a> ValueParser<'a> {
 
     pub(super) fn parse_unsigned_number(&mut self) -> Result<f64, ValueError> {
         let start = self.position;
-        let word = self.read_word();
+        let word = self.read_identifier();
         match word {
             "" => {}
             _ if word.eq_ignore_ascii_case("inf") => return Ok(f64::INFINITY),
@@ -165,7 +165,7 @@ impl<'a> ValueParser<'a> {
 
     /// Consumes an identifier: a letter or underscore, then letters, underscores and digits.
     /// Returns an empty string if there is none.
-    pub(super) fn read_word(&mut self) -> &'a str {
+    pub(super) fn read_identifier(&mut self) -> &'a str {
         let rest = &self.text[self.position..];
         let is_start = |b: u8| b.is_ascii_alphabetic() || b == b'_';
         let length = match rest.bytes().next() {

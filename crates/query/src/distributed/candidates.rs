@@ -32,7 +32,7 @@ struct ScopeCollector<'a> {
 }
 
 /// Returns the matchers and time range of each selector in `expr`.
-pub(crate) fn selector_scopes(
+pub(crate) fn selector_matchers_and_time_ranges(
     expr: &Expr,
     grid: StepGrid,
     end_ms: i64,
@@ -40,12 +40,15 @@ pub(crate) fn selector_scopes(
     subquery_step_ms: i64,
 ) -> Vec<SelectorScope<'_>> {
     let mut collector = ScopeCollector { grid, end_ms, lookback_ms, subquery_step_ms, scopes: Vec::new() };
-    collector.visit_expr(expr, Some(EvalWindow { start: grid.start, end: end_ms.max(grid.end()) }));
+    collector.collect_selectors_in_expr(
+        expr,
+        Some(EvalWindow { start: grid.start, end: end_ms.max(grid.last_step_time()) }),
+    );
     collector.scopes
 }
 
 /// Returns the shards that may hold series of any of `scopes`, sorted and deduplicated.
-pub(crate) fn candidate_shards(
+pub(crate) fn candidate_shards_for_selectors(
     reader: &dyn ShardReader,
     tenant: &TenantId,
     scopes: &[SelectorScope<'_>],
@@ -60,7 +63,7 @@ pub(crate) fn candidate_shards(
 }
 
 /// Returns the smallest time range that covers all `scopes`.
-pub(crate) fn covering_range(scopes: &[SelectorScope<'_>]) -> TimeRange {
+pub(crate) fn time_range_covering_selectors(scopes: &[SelectorScope<'_>]) -> TimeRange {
     let after = scopes.iter().map(|scope| scope.range.after).min().unwrap_or(0);
     let until = scopes.iter().map(|scope| scope.range.until).max().unwrap_or(0);
     TimeRange { after, until }
@@ -69,29 +72,29 @@ pub(crate) fn covering_range(scopes: &[SelectorScope<'_>]) -> TimeRange {
 impl<'a> ScopeCollector<'a> {
     /// Collects the selectors in `expr`. A `window` of `None` means that the evaluation times are
     /// unknown, so any time may be read.
-    fn visit_expr(&mut self, expr: &'a Expr, window: Option<EvalWindow>) {
+    fn collect_selectors_in_expr(&mut self, expr: &'a Expr, window: Option<EvalWindow>) {
         match &expr.kind {
             ExprKind::Number { .. } | ExprKind::String(_) | ExprKind::Bytes(_) => {}
-            ExprKind::Selector(selector) => self.visit_selector(selector, window, Some(0)),
+            ExprKind::Selector(selector) => self.record_selector_time_range(selector, window, Some(0)),
             ExprKind::Matrix(matrix) => {
                 let range = matrix.range_expr.is_none().then_some(matrix.range_ms);
-                self.visit_selector(&matrix.selector, window, range);
+                self.record_selector_time_range(&matrix.selector, window, range);
             }
             ExprKind::Subquery(subquery) => {
                 let step = if subquery.step_ms == 0 { self.subquery_step_ms } else { subquery.step_ms };
                 let has_fixed_durations = subquery.range_expr.is_none() && subquery.step_expr.is_none();
                 let inner = self
-                    .apply_offset_and_at(window, &subquery.modifiers)
+                    .apply_offset_and_at_modifiers(window, &subquery.modifiers)
                     .filter(|_| has_fixed_durations)
                     .map(|shifted| EvalWindow {
                         start: shifted.start.saturating_sub(subquery.range_ms).saturating_sub(step),
                         end: shifted.end,
                     });
-                self.visit_expr(&subquery.expr, inner);
+                self.collect_selectors_in_expr(&subquery.expr, inner);
             }
             ExprKind::Call(call) => {
                 for arg in &call.args {
-                    self.visit_expr(arg, window);
+                    self.collect_selectors_in_expr(arg, window);
                 }
                 if call.function.action == Action::Info {
                     // `info()` reads series that no selector of the query names.
@@ -99,21 +102,28 @@ impl<'a> ScopeCollector<'a> {
                 }
             }
             ExprKind::Aggregate(aggregate) => {
-                self.visit_expr(&aggregate.expr, window);
+                self.collect_selectors_in_expr(&aggregate.expr, window);
                 if let Some(param) = &aggregate.param {
-                    self.visit_expr(param, window);
+                    self.collect_selectors_in_expr(param, window);
                 }
             }
             ExprKind::Binary(binary) => {
-                self.visit_expr(&binary.lhs, window);
-                self.visit_expr(&binary.rhs, window);
+                self.collect_selectors_in_expr(&binary.lhs, window);
+                self.collect_selectors_in_expr(&binary.rhs, window);
             }
-            ExprKind::Unary(_, inner) | ExprKind::Paren(inner) => self.visit_expr(inner, window),
+            ExprKind::Unary(_, inner) | ExprKind::Paren(inner) => {
+                self.collect_selectors_in_expr(inner, window)
+            }
         }
     }
 
-    fn visit_selector(&mut self, selector: &'a Selector, window: Option<EvalWindow>, range_ms: Option<i64>) {
-        let range = match (self.apply_offset_and_at(window, &selector.modifiers), range_ms) {
+    fn record_selector_time_range(
+        &mut self,
+        selector: &'a Selector,
+        window: Option<EvalWindow>,
+        range_ms: Option<i64>,
+    ) {
+        let range = match (self.apply_offset_and_at_modifiers(window, &selector.modifiers), range_ms) {
             (Some(shifted), Some(range_ms)) => {
                 let lookback_span_ms = range_ms.saturating_add(self.lookback_ms);
                 let lookahead_ms = if selector.extended == Extended::None { 0 } else { self.lookback_ms };
@@ -127,7 +137,11 @@ impl<'a> ScopeCollector<'a> {
         self.scopes.push(SelectorScope { matchers: &selector.matchers, range });
     }
 
-    fn apply_offset_and_at(&self, window: Option<EvalWindow>, modifiers: &Modifiers) -> Option<EvalWindow> {
+    fn apply_offset_and_at_modifiers(
+        &self,
+        window: Option<EvalWindow>,
+        modifiers: &Modifiers,
+    ) -> Option<EvalWindow> {
         if modifiers.offset_expr.is_some() {
             return None;
         }
@@ -148,8 +162,8 @@ mod tests {
 
     fn assert_selector_ranges(text: &str, expected: &[(i64, i64)]) {
         let expr = promql::parse(text, &promql::ParseOptions::default()).unwrap();
-        let grid = StepGrid::range(1_000_000, 2_000_000, 10_000);
-        let scopes = selector_scopes(&expr, grid, 2_000_000, 300_000, 60_000);
+        let grid = StepGrid::for_range_query(1_000_000, 2_000_000, 10_000);
+        let scopes = selector_matchers_and_time_ranges(&expr, grid, 2_000_000, 300_000, 60_000);
         let actual: Vec<(i64, i64)> =
             scopes.iter().map(|scope| (scope.range.after + 1, scope.range.until)).collect();
         assert_eq!(actual, expected, "{text}");

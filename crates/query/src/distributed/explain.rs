@@ -8,7 +8,7 @@ use model::{Failure, StepGrid};
 use promql::ast::Expr;
 use serde_json::{Value, json};
 
-use super::fan_out::{NodeShards, are_all_shards_local, initial_pushdown, region_name};
+use super::fan_out::{NodeShards, are_all_shards_local, choose_initial_query_pushdown, region_name};
 use crate::error::QueryError;
 
 /// Returns, as JSON, the plan of a query over the nodes and shards in `groups`.
@@ -20,12 +20,12 @@ pub(crate) fn explain_plan(
     groups: &[NodeShards],
     overlapping: bool,
 ) -> Result<Value, QueryError> {
-    let pushdown = initial_pushdown(reader, groups, overlapping);
+    let pushdown = choose_initial_query_pushdown(reader, groups, overlapping);
     let plan = plan_query(expr, grid, context, pushdown).map_err(Failure::from)?;
 
     let describe_group = |(node, shards): &NodeShards| {
         if let Some(region) = region_name(reader, shards) {
-            return json!({"region": region, "sendsSeries": shards.iter().any(|shard| reader.may_have_duplicates(*shard))});
+            return json!({"region": region, "sendsSeries": shards.iter().any(|shard| reader.may_share_series_with_other_shards(*shard))});
         }
         json!({
             "node": node.map(|node| node.0),
@@ -36,35 +36,35 @@ pub(crate) fn explain_plan(
     Ok(json!({
         "query": expr.to_string(),
         "root": plan.root_expression(),
-        "parts": plan_parts_to_json(&plan),
-        "inputs": plan.broadcast_plans().map(|side| json!({"root": side.root_expression(), "parts": plan_parts_to_json(side)})).collect::<Vec<_>>(),
+        "parts": pushed_down_subexpressions_to_json(&plan),
+        "inputs": plan.broadcast_join_operand_plans().map(|side| json!({"root": side.root_expression(), "parts": pushed_down_subexpressions_to_json(side)})).collect::<Vec<_>>(),
         "places": groups.iter().map(describe_group).collect::<Vec<_>>(),
         "shards": groups.iter().map(|(_, shards)| shards.len()).sum::<usize>(),
         "overlapping": overlapping,
-        // A query over local shards only is not split: one evaluation reads them as a single
-        // source.
+        // A query that reads only this node's shards is not distributed: a single evaluation reads
+        // all of them.
         "distributed": !are_all_shards_local(groups),
     }))
 }
 
-fn plan_parts_to_json(plan: &Plan) -> Vec<Value> {
-    let describe_part = |(index, describe_part): (usize, &engine::distribute::Part)| {
-        let grid = describe_part.grid();
+fn pushed_down_subexpressions_to_json(plan: &Plan) -> Vec<Value> {
+    let describe_part = |(index, part): (usize, &engine::distribute::Part)| {
+        let grid = part.step_grid();
         let mut description = json!({
             "name": format!("part_{index}"),
-            "kind": describe_part.kind().as_str(),
-            "query": describe_part.text(),
+            "kind": part.kind().as_str(),
+            "query": part.promql_text(),
             "start": grid.start,
-            "end": grid.end(),
+            "end": grid.last_step_time(),
             "step": grid.step,
             "steps": grid.count,
         });
-        if describe_part.kind() == PartKind::Series {
-            let range = describe_part.range();
+        if part.kind() == PartKind::Series {
+            let range = part.range();
             description["samples_after"] = range.after.into();
             description["samples_until"] = range.until.into();
         }
         description
     };
-    plan.parts().iter().enumerate().map(describe_part).collect()
+    plan.pushed_down_subexpressions().iter().enumerate().map(describe_part).collect()
 }

@@ -44,7 +44,7 @@ pub(crate) type NodeShards = (Option<NodeId>, Vec<ShardId>);
 /// The frontend state and limits that one distributed query uses.
 pub(crate) struct FanOut<'f> {
     pub(crate) reader: &'f dyn ShardReader,
-    /// Permits for evaluating the local node's share of the query.
+    /// Concurrency permits for evaluating the part of the query that reads this node's shards.
     pub(crate) leaf_pool: &'f PermitPool,
     /// Permits for merging the partial results and evaluating the rest of the query on this node.
     pub(crate) root_pool: &'f PermitPool,
@@ -63,7 +63,7 @@ pub(crate) struct FanOut<'f> {
     pub(crate) missing_regions: Option<&'f MissingRegions>,
     /// Collects the warnings that regions return with their responses.
     pub(crate) warnings: Option<&'f Warnings>,
-    /// The remote store behind `reader`, if it reads from another server.
+    /// The remote metrics store that `reader` queries, if it reads from another server.
     pub(crate) store: Option<&'f Arc<Store>>,
     /// The remaining timeout of each region that has responded.
     pub(crate) time_left: Mutex<BTreeMap<String, Duration>>,
@@ -86,7 +86,7 @@ pub(crate) fn failed_due_to_shard_move<T>(
 }
 
 fn is_replicated_region(reader: &dyn ShardReader, (_, shards): &NodeShards) -> bool {
-    shards.iter().any(|shard| reader.may_have_duplicates(*shard))
+    shards.iter().any(|shard| reader.may_share_series_with_other_shards(*shard))
 }
 
 /// Returns the name of the region that `shards` stand for in a query across regions, or `None` for
@@ -97,7 +97,7 @@ pub(crate) fn region_name(reader: &dyn ShardReader, shards: &[ShardId]) -> Optio
 
 /// Chooses how much of a query is pushed down to the nodes or regions in `groups` on the first
 /// attempt.
-pub(crate) fn initial_pushdown(
+pub(crate) fn choose_initial_query_pushdown(
     reader: &dyn ShardReader,
     groups: &[NodeShards],
     overlapping: bool,
@@ -137,7 +137,7 @@ enum RequestOutcome {
         /// The number of bytes that were fetched from a third-party store to evaluate the request.
         store_bytes: u64,
     },
-    /// The shards must be located again and the request retried.
+    /// The nodes that serve `shards` must be looked up again, and the request retried.
     Retry { shards: Vec<ShardId>, reason: String },
     /// The region is left out of a partial response.
     Omitted,
@@ -162,7 +162,7 @@ impl FanOut<'_> {
         overlapping: bool,
         permit: Permit,
     ) -> Result<Option<FanOutResult>, QueryError> {
-        let mut pushdown = initial_pushdown(self.reader, &groups, overlapping);
+        let mut pushdown = choose_initial_query_pushdown(self.reader, &groups, overlapping);
         let network = NetworkStats { nodes: groups.len() as u64, ..NetworkStats::default() };
         let groups = if overlapping { split_by_shard(&groups) } else { groups };
         let regions = region_join::RegionMerger::new(self, &groups, expr, grid);
@@ -177,21 +177,22 @@ impl FanOut<'_> {
             groups,
             replicated_groups: replicated,
             regions,
-            // A query across regions releases its permit, so that waiting for a region does not
-            // keep other queries from running.
+            // A query across regions releases its concurrency permit, so that waiting for a region
+            // does not keep other queries from running.
             permit: Some(permit).filter(|_| !reads_from_regions(self.reader)),
             network,
             global_metrics: Default::default(),
         };
 
         loop {
-            match (rounds.run_with_pushdown(pushdown).await?, pushdown) {
+            match (rounds.run_query_with_pushdown(pushdown).await?, pushdown) {
                 (None, _) => return Ok(None),
                 (Some(Ok(result)), _) => return Ok(Some(FanOutResult { result, network: rounds.network })),
-                (Some(Err(error)), _) if rounds.global_metrics.add_from_error(&error) => {}
+                (Some(Err(error)), _) if rounds.global_metrics.add_metric_names_from_region_error(&error) => {
+                }
                 (Some(Err(_)), Pushdown::Joins) => pushdown = Pushdown::Everything,
-                // An evaluation error must match that of an evaluation over all series, so retry
-                // without pushdown.
+                // Retry without pushdown, so that the reported error is the one that a single
+                // evaluation over all series would give.
                 (Some(Err(_)), Pushdown::Everything) => pushdown = Pushdown::Nothing,
                 (Some(Err(error)), Pushdown::Nothing) => return Err(QueryError::Execution(error)),
             }
@@ -201,7 +202,7 @@ impl FanOut<'_> {
 
     /// Runs a label or metadata lookup on all nodes or regions in `groups` and merges the results.
     /// Returns `None` if the shard map has changed.
-    pub(crate) async fn run_lookup(
+    pub(crate) async fn fan_out_label_or_metadata_lookup(
         &self,
         lookup_request: LookupRequest,
         selectors: Vec<Vec<Matcher>>,
@@ -212,8 +213,9 @@ impl FanOut<'_> {
         let mut merged = lookup_request.empty_response();
         let request = FanOutRequest::Lookup { request: lookup_request, selectors, range, limit };
         let mut network = NetworkStats::default();
-        let Some(responses) =
-            self.await_with_stall_tracking(self.gather_responses(&request, groups, &mut network)).await?
+        let Some(responses) = self
+            .await_with_stall_tracking(self.fan_out_and_collect_responses(&request, groups, &mut network))
+            .await?
         else {
             return Ok(None);
         };
@@ -231,7 +233,7 @@ impl FanOut<'_> {
 
     /// Sends `request` concurrently to all nodes or regions in `groups`, with retries, and collects
     /// the responses. Returns `None` if the shard map has changed.
-    pub(crate) async fn gather_responses(
+    pub(crate) async fn fan_out_and_collect_responses(
         &self,
         request: &FanOutRequest,
         groups: Vec<NodeShards>,
@@ -241,7 +243,8 @@ impl FanOut<'_> {
         let mut backoff = Duration::from_millis(20);
 
         // A region that this query has already omitted is not waited for again.
-        let omitted_regions = self.missing_regions.map(MissingRegions::region_names).unwrap_or_default();
+        let omitted_regions =
+            self.missing_regions.map(MissingRegions::missing_region_names).unwrap_or_default();
         let is_included = |group: &NodeShards| {
             region_name(self.reader, &group.1).is_none_or(|name| !omitted_regions.contains(&name))
         };
@@ -272,11 +275,13 @@ impl FanOut<'_> {
                     responses.push(response);
                 }
                 RequestOutcome::Omitted => {}
-                RequestOutcome::Retry { .. } if self.reader.epoch() != self.epoch => return Ok(None),
+                RequestOutcome::Retry { .. } if self.reader.shard_map_epoch() != self.epoch => {
+                    return Ok(None);
+                }
                 RequestOutcome::Retry { shards, reason } if Instant::now() + backoff >= retry_deadline => {
                     let missing = snapshot::unavailable_error(self.reader, &shards, &reason);
                     match self.missing_regions.filter(|missing_regions| {
-                        self.reader.may_omit_shards(&shards, missing_regions.is_partial_requested())
+                        self.reader.may_omit_shards(&shards, missing_regions.is_partial_response_requested())
                     }) {
                         Some(missing_regions) => missing_regions.record_missing_region(
                             region_name(self.reader, &shards).unwrap_or_default(),
@@ -288,8 +293,9 @@ impl FanOut<'_> {
                 RequestOutcome::Retry { shards, .. } => {
                     self.metrics.snapshot_retries.inc();
                     network.retries += 1;
-                    // Only the shards of the failed request are regrouped, so shards that are
-                    // queried one by one because of several shard map versions remain separate.
+                    // Only the shards of the failed request are grouped by node again. Shards that
+                    // are queried one by one, because the query spans several shard map versions,
+                    // thus keep their separate requests.
                     let groups = self.reader.group_shards_by_node(&shards);
                     pending.extend(
                         groups.into_iter().map(|group| self.send_request_to_node(request, group, backoff)),
@@ -313,7 +319,9 @@ impl FanOut<'_> {
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        let Some(node) = node else { return (0, self.execute_locally(request, &shards).await) };
+        let Some(node) = node else {
+            return (0, self.execute_request_on_local_shards(request, &shards).await);
+        };
 
         let started = Instant::now();
         let deadline = self.response_deadline(&shards);
@@ -365,7 +373,7 @@ impl FanOut<'_> {
                 is_rule: self.budget.limits().is_rule,
                 lookback_ms: context.lookback_ms,
                 features: context.features,
-                step_count_grid: context.step_counts.as_deref().map(StepCounts::grid),
+                step_count_grid: context.step_counts.as_deref().map(StepCounts::step_grid),
                 parts: parts.to_vec(),
                 extra_label: self.label.clone(),
             }
@@ -386,20 +394,26 @@ impl FanOut<'_> {
         }
     }
 
-    async fn execute_locally(
+    async fn execute_request_on_local_shards(
         &self,
         request: &FanOutRequest,
         shards: &[ShardId],
     ) -> Result<RequestOutcome, QueryError> {
         let permit = self.leaf_pool.acquire_permit(self.tenant, self.deadline).await?;
-        let snapshots =
-            match snapshot::take_snapshots_once(self.reader, shards, self.level, self.deadline).await {
-                Ok(snapshots) => snapshots,
-                Err(failure) if snapshot::is_retryable(&failure) => {
-                    return Ok(RequestOutcome::Retry { shards: shards.to_vec(), reason: failure.message });
-                }
-                Err(failure) => return Err(failure.into()),
-            };
+        let snapshots = match snapshot::take_shard_snapshots_without_retry(
+            self.reader,
+            shards,
+            self.level,
+            self.deadline,
+        )
+        .await
+        {
+            Ok(snapshots) => snapshots,
+            Err(failure) if snapshot::is_retryable(&failure) => {
+                return Ok(RequestOutcome::Retry { shards: shards.to_vec(), reason: failure.message });
+            }
+            Err(failure) => return Err(failure.into()),
+        };
 
         let source =
             RegionLabelledSource::new(Box::new(ShardUnion::new(snapshots, false)), self.label.clone());
@@ -409,22 +423,23 @@ impl FanOut<'_> {
         let budget = Arc::clone(self.budget);
         let store = self.store.cloned();
 
-        let work =
-            move || match request {
-                FanOutRequest::Parts { parts, context } => Ok(FanOutResponse::Partial(
-                    source.evaluate_parts(&parts, &context, order, store.as_deref())?,
-                )),
-                FanOutRequest::Lookup { request: lookup_request, selectors, range, limit } => {
-                    let select_request = |matchers| SelectRequest {
-                        tenant: tenant.clone(),
-                        matchers,
-                        range,
-                        budget: Arc::clone(&budget),
-                    };
-                    let requests: Vec<SelectRequest> = selectors.into_iter().map(select_request).collect();
-                    Ok(FanOutResponse::Lookup(lookup_request.run_on_source(&source, &requests, limit)?))
-                }
-            };
+        let work = move || match request {
+            FanOutRequest::Parts { parts, context } => Ok(FanOutResponse::Partial(
+                source.evaluate_pushed_down_subexpressions(&parts, &context, order, store.as_deref())?,
+            )),
+            FanOutRequest::Lookup { request: lookup_request, selectors, range, limit } => {
+                let select_request = |matchers| SelectRequest {
+                    tenant: tenant.clone(),
+                    matchers,
+                    range,
+                    budget: Arc::clone(&budget),
+                };
+                let requests: Vec<SelectRequest> = selectors.into_iter().map(select_request).collect();
+                Ok(FanOutResponse::Lookup(
+                    lookup_request.look_up_labels_or_metadata(&source, &requests, limit)?,
+                ))
+            }
+        };
 
         let result = self.leaf_pool.run_on_compute_thread(permit, self.deadline, self.budget, work).await;
         if failed_due_to_shard_move(self.reader, shards, &result) {
@@ -444,22 +459,22 @@ fn split_by_shard(groups: &[NodeShards]) -> Vec<NodeShards> {
 
 /// Merges the nodes' `responses` for the subexpressions `parts` into one partial result, and adds
 /// their per-step sample counts to `context`.
-pub(crate) fn merge_partials(
+pub(crate) fn merge_partial_query_results(
     parts: &[Part],
     responses: Vec<FanOutResponse>,
     context: &EvalContext,
     budget: &Arc<QueryBudget>,
 ) -> Result<Partial, QueryError> {
-    let mut merged = Partial::without_series(parts, budget);
+    let mut merged = Partial::new_without_series(parts, budget);
     for response in responses {
         let partial = match response {
             FanOutResponse::Encoded(bytes, shard) => {
                 let partial = Partial::decode(&bytes, parts, budget);
                 budget.release_memory(bytes.len() as u64);
                 let mut partial = partial?;
-                partial.set_rank(shard.0);
+                partial.set_series_merge_priority(shard.0);
                 if let Some(counts) = &context.step_counts {
-                    for (step, (all, new)) in partial.step_counts().iter().enumerate() {
+                    for (step, (all, new)) in partial.samples_per_step().iter().enumerate() {
                         counts.add_samples(step, *all, *new);
                     }
                 }

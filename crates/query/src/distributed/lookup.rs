@@ -47,7 +47,7 @@ pub(crate) enum LookupResponse {
 impl LookupRequest {
     /// Runs the lookup on `source` with one request per selector. Returns at most `limit` entries
     /// (0 = all).
-    pub(crate) fn run_on_source(
+    pub(crate) fn look_up_labels_or_metadata(
         &self,
         source: &dyn SeriesSource,
         requests: &[SelectRequest],
@@ -57,10 +57,12 @@ impl LookupRequest {
         for request in requests {
             let response = match self {
                 Self::Series => LookupResponse::Series(source.series(request, limit)?),
-                Self::Names => LookupResponse::Strings(Terms::Names.collect_sorted(source, request, limit)?),
-                Self::Values(name) => {
-                    LookupResponse::Strings(Terms::ValuesOf(name).collect_sorted(source, request, limit)?)
-                }
+                Self::Names => LookupResponse::Strings(
+                    Terms::Names.collect_sorted_names_or_values(source, request, limit)?,
+                ),
+                Self::Values(name) => LookupResponse::Strings(
+                    Terms::ValuesOf(name).collect_sorted_names_or_values(source, request, limit)?,
+                ),
                 Self::Digest(_) => LookupResponse::Digest(source.compute_label_digest(request)?),
                 Self::Metadata(family) => {
                     LookupResponse::Metadata(source.metadata(&request.tenant, family.as_deref())?)
@@ -244,7 +246,8 @@ impl Lookup {
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, Failure> {
-        let matcher = |m: &Matcher| (m.name().to_owned(), m.op().as_str().to_owned(), m.value().to_owned());
+        let matcher =
+            |m: &Matcher| (m.name().to_owned(), m.match_op().as_str().to_owned(), m.value().to_owned());
         let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let json = LookupJson {
             request: self.request.clone(),

@@ -29,29 +29,32 @@ impl Leaf {
         Self { frontend }
     }
 
-    async fn handle_request(&self, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
+    async fn run_fragment_or_label_lookup(&self, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
         match bytes.split_first() {
-            Some((&LOOKUP_TAG, rest)) => self.run_lookup(Lookup::decode(rest)?).await,
-            _ => self.run_fragment(Fragment::decode(&bytes)?).await,
+            Some((&LOOKUP_TAG, rest)) => self.run_label_lookup(Lookup::decode(rest)?).await,
+            _ => self.evaluate_query_fragment(Fragment::decode(&bytes)?).await,
         }
     }
 
-    async fn run_fragment(&self, fragment: Fragment) -> Result<Vec<u8>, Failure> {
+    async fn evaluate_query_fragment(&self, fragment: Fragment) -> Result<Vec<u8>, Failure> {
         self.check_shard_map_epoch(fragment.epoch)?;
-        let frontend = self.frontend.for_remote_query_part(fragment.is_rule);
+        let frontend = self.frontend.frontend_for_peer_query(fragment.is_rule);
         let options =
             Options { timeout: Some(fragment.deadline), ..Options::for_tenant(fragment.tenant.clone()) };
         let limits = frontend.tenant_limits(&fragment.tenant).cap_memory_limit(fragment.memory_bytes);
-        let text = fragment.parts.iter().map(engine::distribute::Part::text).collect::<Vec<_>>().join("; ");
-        let mut call =
-            frontend.begin_call_with_limits("fragment", text, &options, limits).into_remote_query_part();
+        let text =
+            fragment.parts.iter().map(engine::distribute::Part::promql_text).collect::<Vec<_>>().join("; ");
+        let mut call = frontend
+            .begin_query_tracking_with_limits("fragment", text, &options, limits)
+            .mark_as_remote_query_fragment();
         call.active.record_in_active_query_file();
 
         let order = fragment.shards.first().map_or(0, |shard| shard.0);
         let fragment = Arc::new(fragment);
         loop {
             let run = async {
-                let permit = frontend.leaf_pool().acquire_permit(&call.tenant, call.deadline).await?;
+                let permit =
+                    frontend.query_fragment_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
                 let source = self
                     .take_snapshots_as_union(&fragment.shards, fragment.read_level, call.deadline)
                     .await?;
@@ -60,32 +63,38 @@ impl Leaf {
                 let fragment = Arc::clone(&fragment);
                 let account = Arc::clone(&call.account);
                 let work = move || {
-                    let partial = source.evaluate_parts(&fragment.parts, &context, order, None)?;
-                    account.reserve_for_encoding(context.budget.used_bytes())?;
+                    let partial =
+                        source.evaluate_pushed_down_subexpressions(&fragment.parts, &context, order, None)?;
+                    account.reserve_memory_for_result_encoding(context.budget.used_bytes())?;
                     Ok(partial.encode())
                 };
-                frontend.leaf_pool().run_on_compute_thread(permit, call.deadline, &call.budget, work).await
+                frontend
+                    .query_fragment_permit_pool()
+                    .run_on_compute_thread(permit, call.deadline, &call.budget, work)
+                    .await
             };
-            let result = call.run_cancellable_attempt(run).await;
-            if let Some(result) = call.finish_or_restart(result).await {
+            let result = call.run_cancellable_query_attempt(run).await;
+            if let Some(result) = call.finish_query_or_await_restart(result).await {
                 return Ok(result?);
             }
         }
     }
 
-    async fn run_lookup(&self, lookup: Lookup) -> Result<Vec<u8>, Failure> {
+    async fn run_label_lookup(&self, lookup: Lookup) -> Result<Vec<u8>, Failure> {
         self.check_shard_map_epoch(lookup.epoch)?;
         let frontend = &self.frontend;
         let options =
             Options { timeout: Some(lookup.deadline), ..Options::for_tenant(lookup.tenant.clone()) };
         let text = format_selectors(&lookup.selectors);
         let limits = frontend.tenant_limits(&lookup.tenant);
-        let mut call =
-            frontend.begin_call_with_limits("fragment", text, &options, limits).into_remote_query_part();
+        let mut call = frontend
+            .begin_query_tracking_with_limits("fragment", text, &options, limits)
+            .mark_as_remote_query_fragment();
 
         loop {
             let run = async {
-                let permit = frontend.leaf_pool().acquire_permit(&call.tenant, call.deadline).await?;
+                let permit =
+                    frontend.query_fragment_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
                 let source =
                     self.take_snapshots_as_union(&lookup.shards, lookup.read_level, call.deadline).await?;
                 let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
@@ -95,21 +104,24 @@ impl Leaf {
                 let budget = Arc::clone(&call.budget);
                 let account = Arc::clone(&call.account);
                 let work = move || {
-                    let response = lookup_request.run_on_source(&source, &requests, limit)?;
-                    account.reserve_for_encoding(budget.used_bytes())?;
+                    let response = lookup_request.look_up_labels_or_metadata(&source, &requests, limit)?;
+                    account.reserve_memory_for_result_encoding(budget.used_bytes())?;
                     Ok(response.encode()?)
                 };
-                frontend.leaf_pool().run_on_compute_thread(permit, call.deadline, &call.budget, work).await
+                frontend
+                    .query_fragment_permit_pool()
+                    .run_on_compute_thread(permit, call.deadline, &call.budget, work)
+                    .await
             };
-            let result = call.run_cancellable_attempt(run).await;
-            if let Some(result) = call.finish_or_restart(result).await {
+            let result = call.run_cancellable_query_attempt(run).await;
+            if let Some(result) = call.finish_query_or_await_restart(result).await {
                 return Ok(result?);
             }
         }
     }
 
     fn check_shard_map_epoch(&self, requested: Epoch) -> Result<(), Failure> {
-        let local = self.frontend.reader().epoch();
+        let local = self.frontend.shard_reader().shard_map_epoch();
         if local == requested {
             return Ok(());
         }
@@ -127,18 +139,23 @@ impl Leaf {
         level: ReadLevel,
         deadline: Instant,
     ) -> Result<ShardUnion, Failure> {
-        let snapshots =
-            snapshot::take_snapshots_once(self.frontend.reader(), shards, level, deadline).await?;
+        let snapshots = snapshot::take_shard_snapshots_without_retry(
+            self.frontend.shard_reader(),
+            shards,
+            level,
+            deadline,
+        )
+        .await?;
         Ok(ShardUnion::new(snapshots, false))
     }
 }
 
 impl FragmentRunner for Leaf {
     fn run_encoded_fragment(&self, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.handle_request(fragment))
+        Box::pin(self.run_fragment_or_label_lookup(fragment))
     }
 
-    fn budget_for_remote_read(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
+    fn budget_for_peer_read(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
         self.frontend.new_query_budget(tenant, limits).0
     }
 }

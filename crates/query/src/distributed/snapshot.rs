@@ -13,7 +13,7 @@ use crate::metrics::Metrics;
 
 /// Takes snapshots of `shards`, in order, with retries. Fails as soon as one shard fails
 /// permanently, and names that shard.
-pub(crate) async fn take_snapshots_with_retries(
+pub(crate) async fn take_all_shard_snapshots_with_retries(
     reader: &dyn ShardReader,
     shards: &[ShardId],
     level: ReadLevel,
@@ -30,7 +30,7 @@ pub(crate) async fn take_snapshots_with_retries(
 }
 
 /// Takes snapshots of `shards`, in order, without retries. The error names the shard that failed.
-pub(crate) async fn take_snapshots_once(
+pub(crate) async fn take_shard_snapshots_without_retry(
     reader: &dyn ShardReader,
     shards: &[ShardId],
     level: ReadLevel,
@@ -87,7 +87,7 @@ async fn take_shard_snapshot_with_retries(
 
 /// Returns the error for `shards` that are still unavailable after all retries.
 pub(crate) fn unavailable_error(reader: &dyn ShardReader, shards: &[ShardId], reason: &str) -> QueryError {
-    let message = format!("{} not available: {reason}", reader.describe_shards(shards));
+    let message = format!("{} not available: {reason}", reader.format_unavailable_shards(shards));
     QueryError::Unavailable { message, retry_after: Duration::from_secs(1) }
 }
 
@@ -136,9 +136,14 @@ mod tests {
         let metrics = Metrics::register(&mut Registry::default(), 1);
         let reader = FlakyReader { failures: AtomicU32::new(failures), code };
         let deadline = Instant::now() + Duration::from_millis(timeout_ms);
-        let result =
-            take_snapshots_with_retries(&reader, &[ShardId(3)], ReadLevel::Linearizable, deadline, &metrics)
-                .await;
+        let result = take_all_shard_snapshots_with_retries(
+            &reader,
+            &[ShardId(3)],
+            ReadLevel::Linearizable,
+            deadline,
+            &metrics,
+        )
+        .await;
         result.map(|snapshots| snapshots.len()).map_err(|e| e.to_string())
     }
 

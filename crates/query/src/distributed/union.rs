@@ -48,7 +48,7 @@ impl ShardUnion {
                     seen.insert(labels);
                 }
             }
-            request.budget.check_may_continue()?;
+            request.budget.check_cancellation_and_limits()?;
         }
         Ok(shared)
     }
@@ -56,7 +56,7 @@ impl ShardUnion {
 
 impl SeriesSource for ShardUnion {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.select_projected(request, &Projection::default())
+        self.select_with_projection(request, &Projection::default())
     }
 
     fn supports_inline_reads(&self) -> bool {
@@ -73,13 +73,13 @@ impl SeriesSource for ShardUnion {
         is_split
     }
 
-    fn select_projected<'a>(
+    fn select_with_projection<'a>(
         &'a self,
         request: &SelectRequest,
         projection: &Projection,
     ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         if let [only] = self.shards.as_slice() {
-            return only.select_projected(request, projection);
+            return only.select_with_projection(request, projection);
         }
 
         let shared = if self.overlapping {
@@ -139,7 +139,7 @@ impl SeriesSource for ShardUnion {
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Terms::Names.collect_sorted(self, request, limit).map(|names| Vec::from(&names))
+        Terms::Names.collect_sorted_names_or_values(self, request, limit).map(|names| Vec::from(&names))
     }
 
     fn label_values(
@@ -148,21 +148,27 @@ impl SeriesSource for ShardUnion {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        Terms::ValuesOf(name).collect_sorted(self, request, limit).map(|values| Vec::from(&values))
+        Terms::ValuesOf(name)
+            .collect_sorted_names_or_values(self, request, limit)
+            .map(|values| Vec::from(&values))
     }
 
-    fn charge_label_lookup(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
-        self.shards.iter().try_for_each(|shard| shard.charge_label_lookup(request, terms))
+    fn charge_label_lookup_to_budget(
+        &self,
+        request: &SelectRequest,
+        terms: Terms<'_>,
+    ) -> Result<(), Failure> {
+        self.shards.iter().try_for_each(|shard| shard.charge_label_lookup_to_budget(request, terms))
     }
 
-    fn add_label_terms(
+    fn add_label_names_or_values(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
         limit: usize,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        self.shards.iter().try_for_each(|shard| shard.add_label_terms(request, terms, limit, found))
+        self.shards.iter().try_for_each(|shard| shard.add_label_names_or_values(request, terms, limit, found))
     }
 
     fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
@@ -179,7 +185,7 @@ impl SeriesSource for ShardUnion {
             for series in shard.exemplars(request)? {
                 by_series.entry(series.labels).or_default().extend(series.exemplars);
             }
-            request.budget.check_may_continue()?;
+            request.budget.check_cancellation_and_limits()?;
         }
         let sorted = |(labels, mut exemplars): (Labels, Vec<Exemplar>)| {
             exemplars.sort_by_key(|e| e.timestamp);
@@ -231,7 +237,7 @@ impl SeriesIter for UnionIter<'_> {
         loop {
             let Some(current) = &mut self.current else {
                 let Some(shard) = self.remaining_shards.next() else { break };
-                self.current = Some(shard.select_projected(&self.request, &self.projection)?);
+                self.current = Some(shard.select_with_projection(&self.request, &self.projection)?);
                 continue;
             };
             if !current.next_series(out)? {

@@ -61,7 +61,7 @@ impl Digests {
 
     /// Whether the label digest proves that the region has no series that match `matchers` in
     /// `range`. Must be called inside a Tokio runtime.
-    pub(crate) fn excludes_selector(
+    pub(crate) fn proves_no_series_match(
         self: &Arc<Self>,
         tenant: &TenantId,
         matchers: &[Matcher],
@@ -136,7 +136,7 @@ impl Digests {
         let LookupResponse::Digest(changes) = LookupResponse::decode(&response)? else {
             return Err(Failure::internal("the response is not a digest"));
         };
-        digest.apply_changes(changes);
+        digest.apply_label_value_changes(changes);
         Ok(FetchedDigest { digest, as_of, after })
     }
 }
@@ -172,14 +172,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn digest_never_excludes_series_older_than_its_max_age() {
+    async fn region_label_digest_never_hides_series_created_before_its_max_age() {
         let region = Arc::new(GrowingRegion(Mutex::new(0)));
         let clock = Arc::new(SystemClock::new());
         let recent = TimeRange { after: clock.now_ms() - 1_000, until: i64::MAX };
         let digests = Digests::new(Duration::from_secs(9), Arc::clone(&region) as _, clock);
         let tenant = TenantId::anonymous();
         let is_excluded = |job: u32, range| {
-            digests.excludes_selector(&tenant, &[Matcher::equal("job", job.to_string())], range)
+            digests.proves_no_series_match(&tenant, &[Matcher::equal("job", job.to_string())], range)
         };
 
         let mut skipped = 0;

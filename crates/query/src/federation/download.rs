@@ -26,9 +26,12 @@ impl MemoryCharge {
 
     /// Charges `bytes` more to the query's memory budget. Fails if the query exceeds its limit or
     /// has to stop.
-    pub(super) fn charge_bytes(&mut self, bytes: usize) -> Result<(), Failure> {
+    pub(super) fn charge_bytes_to_query_budget(&mut self, bytes: usize) -> Result<(), Failure> {
         self.bytes += bytes as u64;
-        let outcome = self.budget.charge_memory(bytes as u64).and_then(|()| self.budget.check_may_continue());
+        let outcome = self
+            .budget
+            .charge_memory(bytes as u64)
+            .and_then(|()| self.budget.check_cancellation_and_limits());
 
         // A local shortage of memory must not count as a failure of the remote store, so it is
         // returned as `Cancelled`. The next check of the budget reports the real error.
@@ -59,7 +62,7 @@ impl<R: Read> Read for ChargingReader<'_, R> {
         // error.
         if self.failure.is_none() {
             let length = self.reader.read(buffer)?;
-            match self.charge.charge_bytes(length) {
+            match self.charge.charge_bytes_to_query_budget(length) {
                 Ok(()) => return Ok(length),
                 Err(failure) => self.failure = Some(failure),
             }
@@ -74,7 +77,7 @@ pub(super) fn is_gzipped(response: &OutboundResponse) -> bool {
 
 /// Sends `request`, charging the body to `budget` while it arrives. The body of a successful
 /// response stays compressed, and the caller must charge it for as long as it keeps it.
-pub(super) async fn download_with_budget(
+pub(super) async fn download_within_memory_budget(
     client: &RequestClient,
     request: OutboundRequest<'_>,
     budget: &Arc<QueryBudget>,
@@ -91,7 +94,7 @@ pub(super) async fn download_with_budget(
     while body.len() < limit {
         let Some(chunk) = stream.next_chunk().await.map_err(truncated)? else { break };
         budget.count_received_bytes(chunk.len() as u64);
-        charge.charge_bytes(chunk.len())?;
+        charge.charge_bytes_to_query_budget(chunk.len())?;
         body.extend_from_slice(&chunk);
     }
 

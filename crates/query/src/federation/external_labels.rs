@@ -4,8 +4,8 @@
 
 use model::{Labels, METRIC_NAME, MatchOp, Matcher};
 
-/// The external labels of a store. `None` if its configuration is unreadable, so that any label may
-/// be external.
+/// The external labels of a Prometheus server. `None` if its configuration is unreadable, so that
+/// any label may be external.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ExternalLabels(pub(super) Option<Labels>);
 
@@ -49,7 +49,7 @@ impl ExternalLabels {
     }
 
     /// Adds the external labels to `labels`, except for names that are already present.
-    pub(super) fn add_to_labels(&self, labels: Labels) -> Labels {
+    pub(super) fn add_missing_external_labels(&self, labels: Labels) -> Labels {
         let add = |labels: Labels, (name, value)| {
             if labels.get(name).is_some() { labels } else { labels.with_label(name, value) }
         };
@@ -58,8 +58,8 @@ impl ExternalLabels {
 
     /// Translates `matchers` into a selector over the stored series that finds a superset of the
     /// selected series.
-    pub(super) fn superset_selector(&self, matchers: &[Matcher]) -> Vec<Matcher> {
-        let widen = |matcher: &Matcher| match (&self.0, matcher.op()) {
+    pub(super) fn translate_to_superset_selector(&self, matchers: &[Matcher]) -> Vec<Matcher> {
+        let widen = |matcher: &Matcher| match (&self.0, matcher.match_op()) {
             (Some(external), _)
                 if external.get(matcher.name()).is_some_and(|value| matcher.matches(value)) =>
             {
@@ -79,7 +79,7 @@ impl ExternalLabels {
 
     /// Translates `matchers` into selectors over the stored series that together find exactly the
     /// selected series. Returns none if there are no matchers.
-    pub(super) fn exact_selectors(&self, matchers: &[Matcher]) -> Vec<Vec<Matcher>> {
+    pub(super) fn translate_to_exact_selectors(&self, matchers: &[Matcher]) -> Vec<Vec<Matcher>> {
         if matchers.is_empty() {
             return Vec::new();
         }
@@ -121,17 +121,19 @@ mod tests {
             for value in ["", "eu", "us", "eu|us", ".+", ".*", "us|"] {
                 let selector = [Matcher::new("cluster", op, value).unwrap()];
                 for labels in &stored {
-                    let is_wanted = labels_match_all(&selector, &external.add_to_labels(labels.clone()));
+                    let is_wanted =
+                        labels_match_all(&selector, &external.add_missing_external_labels(labels.clone()));
                     let is_found = external
-                        .exact_selectors(&selector)
+                        .translate_to_exact_selectors(&selector)
                         .iter()
                         .any(|exact| labels_match_all(exact, labels));
                     assert_eq!(is_found, is_wanted, "{selector:?} {labels:?}");
                     assert!(
-                        !is_wanted || labels_match_all(&external.superset_selector(&selector), labels),
+                        !is_wanted
+                            || labels_match_all(&external.translate_to_superset_selector(&selector), labels),
                         "{selector:?} {labels:?}"
                     );
-                    let without_config = ExternalLabels(None).superset_selector(&selector);
+                    let without_config = ExternalLabels(None).translate_to_superset_selector(&selector);
                     assert!(
                         !is_wanted || op == MatchOp::Equal || labels_match_all(&without_config, labels),
                         "{selector:?} {labels:?}"

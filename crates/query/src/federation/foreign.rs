@@ -54,11 +54,12 @@ impl RegionTransport for ForeignRegion {
         warnings: &'a Warnings,
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
         let store = Arc::new(Store { warnings: Some(warnings.clone()), ..Store::clone(&self.store) });
-        let mut frontend = self.frontend.with_reader(Arc::new(StoreReader { store: Arc::clone(&store) }));
+        let mut frontend =
+            self.frontend.with_shard_reader(Arc::new(StoreReader { store: Arc::clone(&store) }));
         frontend.store = Some(store);
         Box::pin(async move {
             frontend
-                .serve_region_request(tenant.clone(), &request, warnings, Default::default())
+                .serve_federated_query_request(tenant.clone(), &request, warnings, Default::default())
                 .await
                 .map_err(Failure::from)
         })
@@ -79,11 +80,11 @@ impl ShardReader for StoreReader {
         Box::pin(std::future::ready(Ok(Arc::clone(&self.store) as _)))
     }
 
-    fn shards_may_overlap(&self, _: TimeRange) -> bool {
+    fn series_may_span_shards(&self, _: TimeRange) -> bool {
         false
     }
 
-    fn describe_shards(&self, _: &[ShardId]) -> String {
+    fn format_unavailable_shards(&self, _: &[ShardId]) -> String {
         "the store is".to_owned()
     }
 
@@ -96,14 +97,16 @@ impl ShardReader for StoreReader {
 /// threads.
 #[derive(Clone)]
 pub(crate) struct Store {
-    /// The connection to the region as a whole, as opposed to one of its servers.
+    /// The connection to the third-party store's region as a whole, as opposed to one of its
+    /// servers.
     link: Arc<Link>,
-    /// The servers of the store, in order of preference.
+    /// The servers of the third-party store (several for a Prometheus HA pair), in order of
+    /// preference.
     servers: Arc<[Server]>,
     identity: Arc<RegionIdentity>,
     runtime: Handle,
-    /// Collects the warnings that the store returns, for the query's response. If `None`, they are
-    /// logged instead.
+    /// Collects the warnings that the third-party store returns, for the query's response. If
+    /// `None`, they are logged instead.
     warnings: Option<Warnings>,
     last_logged: Arc<Mutex<Option<Instant>>>,
 }
@@ -134,9 +137,10 @@ impl Store {
     }
 
     /// Describes the store's settings that make results through this frontend differ from the
-    /// store's own. See [`crate::Region::inspect_store_config`].
+    /// store's own. See [`crate::Region::find_third_party_config_differences`].
     pub(super) async fn inspect_config(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
-        let inspections = self.servers.iter().map(|server| server.inspect_config(tenant, lookback_ms));
+        let inspections =
+            self.servers.iter().map(|server| server.collect_server_config_warnings(tenant, lookback_ms));
         merge_sorted_distinct(futures::future::join_all(inspections).await, 0)
     }
 
@@ -169,27 +173,29 @@ impl Store {
 
     /// Runs `read` on each server, and returns the results of the available ones in order of
     /// preference. Fails if none is available.
-    fn read_from_servers<T>(
+    fn read_from_all_store_replicas<T>(
         &self,
         tenant: &TenantId,
         budget: &Arc<QueryBudget>,
         read: impl AsyncFn(&Session<'_>) -> Result<T, Failure>,
     ) -> Result<Vec<T>, Failure> {
-        budget.check_may_continue()?;
+        budget.check_cancellation_and_limits()?;
         let received_before = budget.received_bytes();
         let outcomes =
             self.runtime.block_on(pair::read_all_replicas(&self.servers, tenant, async move |server| {
-                let profile = server.load_profile(tenant).await?;
+                let profile = server.get_or_fetch_server_config(tenant).await?;
                 let session = Session { store: self, server, profile, tenant, budget };
                 Ok((read(&session).await?, session.profile.external.0.is_some()))
             }));
         if let Some(warnings) = &self.warnings {
-            warnings.count_store_bytes(budget.received_bytes() - received_before);
+            warnings.add_third_party_store_bytes_read(budget.received_bytes() - received_before);
         }
-        budget.check_may_continue()?;
-        self.identity.check_endpoint_consistency().map_err(|error| Failure::new(Code::Unavailable, error))?;
+        budget.check_cancellation_and_limits()?;
+        self.identity
+            .ensure_region_maps_to_one_cluster()
+            .map_err(|error| Failure::new(Code::Unavailable, error))?;
 
-        let mut results = self.collect_available_results(outcomes)?;
+        let mut results = self.collect_results_of_available_replicas(outcomes)?;
         if results.len() > 1 && results.iter().any(|(_, has_known_labels)| !has_known_labels) {
             // Use only one replica: if the replica label is unknown, the series of both replicas
             // would be counted.
@@ -202,7 +208,10 @@ impl Store {
     }
 
     /// Returns the successful `outcomes`, and adds a warning for each unavailable replica.
-    fn collect_available_results<T>(&self, outcomes: Vec<Result<T, Failure>>) -> Result<Vec<T>, Failure> {
+    fn collect_results_of_available_replicas<T>(
+        &self,
+        outcomes: Vec<Result<T, Failure>>,
+    ) -> Result<Vec<T>, Failure> {
         let mut results = Vec::new();
         let mut errors = Vec::new();
         for (server, outcome) in self.servers.iter().zip(outcomes) {
@@ -236,25 +245,25 @@ fn merge_sorted_distinct<T: Ord>(lists: Vec<Vec<T>>, limit: usize) -> Vec<T> {
 impl SeriesSource for Store {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let replicas =
-            self.read_from_servers(&request.tenant, &request.budget, async |session| {
-                match self.store_kind() {
-                    StoreKind::Thanos => session.select_from_thanos(request).await,
-                    StoreKind::VictoriaMetrics => session.select_by_range_selector(request).await,
-                    _ => session.select_by_remote_read(request).await,
-                }
+            self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| match self
+                .store_kind()
+            {
+                StoreKind::Thanos => session.select_from_thanos(request).await,
+                StoreKind::VictoriaMetrics => session.select_by_range_selector(request).await,
+                _ => session.select_by_remote_read(request).await,
             })?;
         Ok(Box::new(MergedSeries::new(replicas, request.range)))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
+        let lists = self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
             session.fetch_series(&request.matchers, request.range).await
         })?;
         Ok(merge_sorted_distinct(lists, limit))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
+        let lists = self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
             session.fetch_label_names(request).await
         })?;
         Ok(merge_sorted_distinct(lists, limit))
@@ -266,14 +275,14 @@ impl SeriesSource for Store {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
+        let lists = self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
             session.fetch_label_values(request, name).await
         })?;
         Ok(merge_sorted_distinct(lists, limit))
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
+        let lists = self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
             session.fetch_exemplars(request).await
         })?;
 
@@ -287,9 +296,10 @@ impl SeriesSource for Store {
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        let lists = self.read_from_servers(tenant, &QueryBudget::unlimited(), async |session| {
-            session.fetch_metadata(family).await
-        })?;
+        let lists =
+            self.read_from_all_store_replicas(tenant, &QueryBudget::unlimited(), async |session| {
+                session.fetch_metadata(family).await
+            })?;
         Ok(distinct_metadata(lists.into_iter().flatten().collect()))
     }
 }

@@ -93,8 +93,8 @@ impl RegionGate {
         warnings: Warnings,
     ) -> Result<Vec<u8>, Failure> {
         let key = (tenant, class);
-        let admission = self.check_breaker(&key);
-        let exchange = Arc::clone(self).send_and_record_outcome(key, admission, request, warnings);
+        let admission = self.admit_through_circuit_breaker(&key);
+        let exchange = Arc::clone(self).send_and_update_circuit_breaker(key, admission, request, warnings);
 
         let limit = self.limits.short_timeout;
         let response = match admission {
@@ -110,7 +110,7 @@ impl RegionGate {
         })
     }
 
-    fn check_breaker(&self, key: &BreakerKey) -> Admission {
+    fn admit_through_circuit_breaker(&self, key: &BreakerKey) -> Admission {
         let mut breakers = self.breakers.lock();
         // Drop breakers whose last failure is old, because it no longer reflects the region's
         // state.
@@ -128,7 +128,7 @@ impl RegionGate {
         }
     }
 
-    async fn send_and_record_outcome(
+    async fn send_and_update_circuit_breaker(
         self: Arc<Self>,
         key: BreakerKey,
         admission: Admission,
@@ -142,8 +142,10 @@ impl RegionGate {
             .unwrap_or_else(|_| Err(self.count_unavailable_failure(timeout_message(limit))));
 
         match &response {
-            Ok(_) => self.close_breaker(&key),
-            Err(failure) => self.record_failure(&key, admission, failure, started.elapsed()),
+            Ok(_) => self.close_circuit_breaker(&key),
+            Err(failure) => {
+                self.record_failure_in_circuit_breaker(&key, admission, failure, started.elapsed())
+            }
         }
         response
     }
@@ -157,7 +159,7 @@ impl RegionGate {
         let max_queued = self.limits.max_queued;
         let permit = self.permits[*class as usize].request_permit(tenant);
         // Even if other tenants have filled the queue, this tenant may use a tenth of its capacity.
-        if permit.queue_lengths().is_some_and(|(tenant_queued, total_queued)| {
+        if permit.tenant_and_total_waiter_counts().is_some_and(|(tenant_queued, total_queued)| {
             total_queued > max_queued && tenant_queued > max_queued / 10
         }) {
             return Err(self.count_unavailable_failure(format!(
@@ -167,8 +169,8 @@ impl RegionGate {
         let _permit = permit.wait_until_granted().await;
 
         let response = self.transport.send_request(tenant, request, warnings).await;
-        // `Link` has already counted failures with the code `Unavailable`, so only the others are
-        // counted here.
+        // The connection to the region (`Link`) has already counted failures with the code
+        // `Unavailable` in the failure metric, so only the others are counted here.
         if response.as_ref().is_err_and(|failure| failure.code != Code::Unavailable) {
             self.failures.inc();
         }
@@ -180,14 +182,20 @@ impl RegionGate {
         Failure::new(Code::Unavailable, message)
     }
 
-    fn close_breaker(&self, key: &BreakerKey) {
+    fn close_circuit_breaker(&self, key: &BreakerKey) {
         let breaker = self.breakers.lock().remove(key);
         if breaker.is_some_and(|breaker| breaker.slow_failures >= MAX_SLOW_FAILURES) {
             tracing::info!(region = %self.region, tenant = %key.0, class = ?key.1, "a slow region responds again");
         }
     }
 
-    fn record_failure(&self, key: &BreakerKey, admission: Admission, failure: &Failure, elapsed: Duration) {
+    fn record_failure_in_circuit_breaker(
+        &self,
+        key: &BreakerKey,
+        admission: Admission,
+        failure: &Failure,
+        elapsed: Duration,
+    ) {
         let mut breakers = self.breakers.lock();
         if let Some(breaker) = breakers.get_mut(key).filter(|_| admission == Admission::Trial) {
             breaker.has_trial_request = false;

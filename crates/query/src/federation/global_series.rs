@@ -24,14 +24,15 @@ const RECORDED_ERROR_PREFIX: &str = "recorded by global rules: ";
 pub(crate) fn selects_only_global_rule_series(matchers: &[Matcher]) -> bool {
     let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
     region_matchers.clone().all(Matcher::matches_empty)
-        && region_matchers.any(|matcher| matcher.op() == MatchOp::Equal)
+        && region_matchers.any(|matcher| matcher.match_op() == MatchOp::Equal)
 }
 
 /// Returns the metric name of a selector that has a name and no region matcher. Such a selector
 /// also selects the series of global rules.
 pub(crate) fn selected_metric_name(matchers: &[Matcher]) -> Option<&str> {
-    let name =
-        matchers.iter().find(|matcher| matcher.name() == METRIC_NAME && matcher.op() == MatchOp::Equal)?;
+    let name = matchers
+        .iter()
+        .find(|matcher| matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal)?;
     matchers.iter().all(|matcher| matcher.name() != REGION_LABEL).then(|| name.value())
 }
 
@@ -39,7 +40,7 @@ pub(crate) fn selected_metric_name(matchers: &[Matcher]) -> Option<&str> {
 /// series without a region label, yet does not select the series of global rules.
 fn unexpectedly_omits_global_rule_series(matchers: &[Matcher]) -> bool {
     let has_recorded_name = |matcher: &Matcher| {
-        let is_positive = matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex);
+        let is_positive = matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex);
         matcher.name() == METRIC_NAME && is_positive && matcher.value().replace("(?:", "").contains(':')
     };
     matchers.iter().any(has_recorded_name)
@@ -72,9 +73,9 @@ pub(crate) fn restrict_to_global_rule_series(request: &SelectRequest) -> Option<
         .then(|| SelectRequest { matchers, ..request.clone() })
 }
 
-/// If `parts` select metrics that global rules have recorded in `stored`, returns a failed partial
-/// result that lists those metrics.
-pub(super) fn reject_global_series(
+/// If the pushed-down subexpressions `parts` select metrics that global rules have recorded in
+/// `stored`, returns an error result that lists those metrics.
+pub(super) fn reject_pushdown_over_global_rule_series(
     parts: &[Part],
     stored: &dyn SeriesSource,
     context: &EvalContext,
@@ -83,10 +84,14 @@ pub(super) fn reject_global_series(
     for part in parts.iter().filter(|part| part.kind() != PartKind::Series) {
         // A subexpression that does not parse is skipped here, because its evaluation reports the
         // error.
-        let Ok(expr) = promql::parse(part.text(), &promql::ParseOptions::ALL) else { continue };
-        for scope in
-            candidates::selector_scopes(&expr, part.grid(), part.grid().end(), context.lookback_ms, 1)
-        {
+        let Ok(expr) = promql::parse(part.promql_text(), &promql::ParseOptions::ALL) else { continue };
+        for scope in candidates::selector_matchers_and_time_ranges(
+            &expr,
+            part.step_grid(),
+            part.step_grid().last_step_time(),
+            context.lookback_ms,
+            1,
+        ) {
             let Some(name) = selected_metric_name(scope.matchers) else { continue };
             let matchers = vec![Matcher::equal(SCOPE_LABEL, GLOBAL), Matcher::equal(METRIC_NAME, name)];
             let tenant = context.tenant.clone();
@@ -108,7 +113,7 @@ pub(crate) struct GlobalMetrics(BTreeSet<String>);
 impl GlobalMetrics {
     /// Adds the global rule metrics that a region listed in its `error`. Returns whether any of
     /// them is new.
-    pub(crate) fn add_from_error(&mut self, error: &str) -> bool {
+    pub(crate) fn add_metric_names_from_region_error(&mut self, error: &str) -> bool {
         let previous_len = self.0.len();
         let list = error.strip_prefix(RECORDED_ERROR_PREFIX);
         self.0
@@ -116,7 +121,7 @@ impl GlobalMetrics {
         self.0.len() > previous_len
     }
 
-    pub(crate) fn is_any_selected_by(&self, matchers: &[Matcher]) -> bool {
+    pub(crate) fn may_select_global_rule_metric(&self, matchers: &[Matcher]) -> bool {
         selects_only_global_rule_series(matchers)
             || selected_metric_name(matchers).is_some_and(|name| self.0.contains(name))
     }

@@ -139,7 +139,7 @@ impl RegionIdentity {
     }
 
     /// Returns the indexes of the endpoints that have not responded yet.
-    pub(super) fn unidentified_endpoints(&self) -> Vec<usize> {
+    pub(super) fn endpoints_with_unknown_cluster(&self) -> Vec<usize> {
         let seen = self.endpoints.lock();
         (0..self.config.endpoints.len()).filter(|endpoint| !seen.contains_key(endpoint)).collect()
     }
@@ -156,7 +156,7 @@ impl RegionIdentity {
 
     /// Fails if the region's endpoints belong to different clusters or to the same cluster as
     /// another region, so that its results cannot be trusted.
-    pub(super) fn check_endpoint_consistency(&self) -> Result<(), String> {
+    pub(super) fn ensure_region_maps_to_one_cluster(&self) -> Result<(), String> {
         self.check_servers_are_replicas()?;
 
         let mut first = None;

@@ -19,7 +19,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::config::{RegionConfig, StoreKind};
-use super::download::download_with_budget;
+use super::download::download_within_memory_budget;
 use super::identity::{Identities, RegionIdentity};
 use super::metrics::RegionCounters;
 use super::tenancy::Tenancy;
@@ -52,8 +52,8 @@ pub(super) struct Link {
     pub(super) context: LinkContext,
     pub(super) redactor: Redactor,
     pub(super) identity: Arc<RegionIdentity>,
-    /// Set once the first request has checked which cluster the not yet identified endpoints belong
-    /// to.
+    /// Set once the first request to the region has probed the endpoints whose cluster ID was still
+    /// unknown.
     identified: OnceCell<()>,
     pub(super) counters: RegionCounters,
     /// The index of the endpoint that responded last.
@@ -73,8 +73,8 @@ pub(super) struct RegionRequest<'a> {
     pub(super) path: &'a str,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) body: bytes::Bytes,
-    /// Whether a store may lack the path. If so, 404 is [`Code::NotFound`] and does not mark the
-    /// region as unavailable.
+    /// Whether the region's server may not implement the request path. If so, 404 is
+    /// [`Code::NotFound`] and does not mark the region as unavailable.
     pub(super) is_path_optional: bool,
     /// Whether responses with status 400, 404 or 422 are returned to the caller instead of being
     /// turned into failures.
@@ -96,7 +96,7 @@ fn unavailable_error(reason: impl Into<String>) -> Failure {
 
 /// Merges the failures of all endpoints into one. Its HTTP status is that of a rejected request, if
 /// there was one.
-fn merge_failures(failures: &[Failure]) -> Failure {
+fn merge_endpoint_failures(failures: &[Failure]) -> Failure {
     let messages: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
     let rejections = failures.iter().filter(|failure| failure.is_http_rejection());
     let http_status = rejections.chain(failures).find_map(|failure| failure.http_status);
@@ -134,7 +134,7 @@ impl Link {
         });
 
         if config.kind.is_isobar() {
-            tokio::spawn(Self::identify_endpoints_periodically(Arc::downgrade(&link)));
+            tokio::spawn(Self::probe_cluster_ids_periodically(Arc::downgrade(&link)));
         }
         link
     }
@@ -159,7 +159,7 @@ impl Link {
 
     /// Probes `endpoints` to learn which cluster each belongs to. An endpoint that fails keeps its
     /// previous identity.
-    async fn identify_endpoints(&self, endpoints: impl IntoIterator<Item = usize>) {
+    async fn probe_endpoint_cluster_ids(&self, endpoints: impl IntoIterator<Item = usize>) {
         futures::future::join_all(
             endpoints
                 .into_iter()
@@ -170,12 +170,12 @@ impl Link {
 
     /// Periodically checks which cluster each endpoint belongs to. Requests do not reveal that,
     /// because they go to only one endpoint until it fails.
-    async fn identify_endpoints_periodically(this: Weak<Self>) {
+    async fn probe_cluster_ids_periodically(this: Weak<Self>) {
         let mut interval = IDENTIFY_INTERVAL.0;
         let mut logged_error = None;
         while let Some(link) = this.upgrade() {
-            link.identify_endpoints(0..link.config.endpoints.len()).await;
-            let error = link.identity.check_endpoint_consistency().err();
+            link.probe_endpoint_cluster_ids(0..link.config.endpoints.len()).await;
+            let error = link.identity.ensure_region_maps_to_one_cluster().err();
             if let Some(error) = error.as_ref().filter(|_| error != logged_error) {
                 tracing::error!(region = %link.config.name, %error, "a region is misconfigured; queries that need it fail");
             }
@@ -198,12 +198,16 @@ impl Link {
                 // An endpoint that misses this timeout has its identity checked when it next
                 // responds.
                 let limit = self.config.hedge_after.min(self.config.timeout / 2);
-                let _ = timeout(limit, self.identify_endpoints(self.identity.unidentified_endpoints())).await;
+                let _ = timeout(
+                    limit,
+                    self.probe_endpoint_cluster_ids(self.identity.endpoints_with_unknown_cluster()),
+                )
+                .await;
             }
         });
 
         let (response, &()) = tokio::join!(self.request_with_hedging(tenant, request), initial_check);
-        self.identity.check_endpoint_consistency().map_err(unavailable_error)?;
+        self.identity.ensure_region_maps_to_one_cluster().map_err(unavailable_error)?;
         response
     }
 
@@ -259,11 +263,11 @@ impl Link {
         loop {
             let newest = untried.next();
             calls.extend(newest.map(|endpoint| async move {
-                (endpoint, self.call_endpoint(endpoint, tenant, request).await)
+                (endpoint, self.request_from_region_endpoint(endpoint, tenant, request).await)
             }));
             tokio::select! {
                 finished = calls.next() => match finished {
-                    None => return Err(merge_failures(&errors)),
+                    None => return Err(merge_endpoint_failures(&errors)),
                     Some((_, Err(failure))) if failure.code == Code::Unavailable => errors.push(failure),
                     Some((endpoint, response)) => {
                         self.last_endpoint.store(endpoint, Ordering::Relaxed);
@@ -338,7 +342,7 @@ impl Link {
             .map_err(|_| unavailable_error(timeout_message(limit)))?
     }
 
-    async fn call_endpoint(
+    async fn request_from_region_endpoint(
         &self,
         endpoint: usize,
         tenant: &TenantId,
@@ -413,7 +417,7 @@ impl Link {
         };
 
         let response = match request.budget {
-            Some(budget) => download_with_budget(&self.client, outbound, budget).await,
+            Some(budget) => download_within_memory_budget(&self.client, outbound, budget).await,
             None => {
                 self.client.send_request(outbound).await.map_err(|error| unavailable_error(error.to_string()))
             }
@@ -515,11 +519,11 @@ impl RegionLink for Link {
     fn cluster_id(&self) -> Option<u64> {
         self.identity
             .reported_cluster_identity()
-            .filter(|_| self.identity.check_endpoint_consistency().is_ok())
+            .filter(|_| self.identity.ensure_region_maps_to_one_cluster().is_ok())
             .map(|(id, _)| id)
     }
 
-    fn probe_status<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
+    fn probe_region_endpoints<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
         let probe_endpoint_status = move |endpoint: usize| async move {
             let started = Instant::now();
             let outcome = match self.probe_endpoint(endpoint, tenant).await {
@@ -533,7 +537,7 @@ impl RegionLink for Link {
         Box::pin(async move {
             let mut endpoints =
                 futures::future::join_all((0..self.config.endpoints.len()).map(probe_endpoint_status)).await;
-            if let Err(error) = self.identity.check_endpoint_consistency() {
+            if let Err(error) = self.identity.ensure_region_maps_to_one_cluster() {
                 for (_, outcome) in endpoints.iter_mut().filter(|(_, outcome)| outcome.is_ok()) {
                     *outcome = Err(error.clone());
                 }
@@ -560,7 +564,7 @@ mod tests {
         let merge = |statuses: &[Option<u16>]| {
             let failures =
                 statuses.iter().map(|&http_status| Failure { http_status, ..unavailable_error("x") });
-            merge_failures(&Vec::from_iter(failures))
+            merge_endpoint_failures(&Vec::from_iter(failures))
         };
         assert_eq!(merge(&[None, None]), unavailable_error("x; x"));
         assert_eq!(merge(&[None, Some(503)]).http_status, Some(503));

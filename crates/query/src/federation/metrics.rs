@@ -50,13 +50,13 @@ impl Metrics {
         }))
     }
 
-    pub(super) fn counters_for(&self, region: &str) -> RegionCounters {
+    pub(super) fn counters_for_region(&self, region: &str) -> RegionCounters {
         let [requests, failures, hedges, sent, received, fallbacks, replica_failures] =
             self.0.each_ref().map(|family| family.get_or_create(&region_label_set(region)).clone());
         RegionCounters { requests, failures, hedges, sent, received, fallbacks, replica_failures }
     }
 
-    pub(super) fn remove_region(&self, region: &str) {
+    pub(super) fn remove_region_counters(&self, region: &str) {
         for family in &self.0 {
             family.remove(&region_label_set(region));
         }

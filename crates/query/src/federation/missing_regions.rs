@@ -42,26 +42,27 @@ impl Warnings {
     }
 
     /// Returns the warnings, sorted.
-    pub fn sorted_texts(&self) -> Vec<String> {
+    pub fn sorted_warnings(&self) -> Vec<String> {
         self.texts.lock().iter().cloned().collect()
     }
 
-    pub(super) fn count_store_bytes(&self, bytes: u64) {
+    pub(super) fn add_third_party_store_bytes_read(&self, bytes: u64) {
         self.store_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Appends the warnings and the number of bytes read from third-party stores to a region's
-    /// `response` as a trailer, because a `ShardReader` can return only bytes for a fragment.
-    pub(crate) fn append_as_trailer(&self, response: &mut Vec<u8>) {
-        let text = self.sorted_texts().join("\n");
+    /// `response` as a trailer, because `ShardReader` can return only plain bytes as the result of
+    /// a pushed-down query.
+    pub(crate) fn append_warnings_trailer(&self, response: &mut Vec<u8>) {
+        let text = self.sorted_warnings().join("\n");
         response.extend_from_slice(text.as_bytes());
         response.extend_from_slice(&text.len().to_le_bytes());
         response.extend_from_slice(&self.store_bytes.load(Ordering::Relaxed).to_le_bytes());
     }
 
-    /// Removes the trailer written by [`Self::append_as_trailer`]. Returns the warnings, one per
+    /// Removes the trailer written by [`Self::append_warnings_trailer`]. Returns the warnings, one per
     /// line, and the number of bytes read from third-party stores.
-    pub(crate) fn split_off_trailer(response: &mut Vec<u8>) -> Option<(String, u64)> {
+    pub(crate) fn split_off_warnings_trailer(response: &mut Vec<u8>) -> Option<(String, u64)> {
         let (rest, store_bytes) = response.split_last_chunk()?;
         let store_bytes = u64::from_le_bytes(*store_bytes);
         let (rest, length) = rest.split_last_chunk()?;
@@ -77,7 +78,7 @@ impl Warnings {
 /// response without optional regions.
 #[derive(Clone, Debug, Default)]
 pub struct MissingRegions {
-    is_partial_requested: bool,
+    is_partial_response_requested: bool,
     /// Regions that are waited for only briefly, because the result does not depend on them.
     dispensable: BTreeSet<String>,
     /// The reason why each region is missing.
@@ -88,15 +89,15 @@ pub struct MissingRegions {
 }
 
 impl MissingRegions {
-    /// Creates an empty record of missing regions. With `is_partial_requested`, the response may
-    /// lack any region, even a required one.
-    pub fn new(is_partial_requested: bool) -> Self {
-        Self { is_partial_requested, ..Self::default() }
+    /// Creates an empty record of missing regions. With `is_partial_response_requested`, the
+    /// response may lack any region, even a required one.
+    pub fn new(is_partial_response_requested: bool) -> Self {
+        Self { is_partial_response_requested, ..Self::default() }
     }
 
     /// Makes the query also record in `provenance` which regions its data comes from.
     #[must_use]
-    pub fn with_provenance(self, provenance: Provenance) -> Self {
+    pub fn with_region_provenance(self, provenance: Provenance) -> Self {
         Self { provenance, ..self }
     }
 
@@ -109,12 +110,12 @@ impl MissingRegions {
 
     /// Whether the query's result is complete without `region`, so that it is waited for only
     /// briefly.
-    pub fn is_dispensable(&self, region: &str) -> bool {
+    pub fn is_result_complete_without_region(&self, region: &str) -> bool {
         self.dispensable.contains(region)
     }
 
-    pub(crate) fn is_partial_requested(&self) -> bool {
-        self.is_partial_requested
+    pub(crate) fn is_partial_response_requested(&self) -> bool {
+        self.is_partial_response_requested
     }
 
     /// Records that `region` is missing from the response, with a `message` that explains why.
@@ -123,7 +124,7 @@ impl MissingRegions {
     }
 
     /// Returns the names of the missing regions, sorted.
-    pub fn region_names(&self) -> Vec<String> {
+    pub fn missing_region_names(&self) -> Vec<String> {
         self.reasons.lock().keys().cloned().collect()
     }
 
@@ -146,7 +147,7 @@ impl MissingRegions {
 
     /// Returns a message for each missing region, followed by the warnings of the other regions.
     pub fn warning_messages(&self) -> Vec<String> {
-        self.reasons.lock().values().cloned().chain(self.warnings.sorted_texts()).collect()
+        self.reasons.lock().values().cloned().chain(self.warnings.sorted_warnings()).collect()
     }
 }
 

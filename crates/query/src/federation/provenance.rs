@@ -25,7 +25,8 @@ struct Sources {
 }
 
 impl Provenance {
-    /// Creates an empty record of data sources for a rule that is evaluated in `own_region`.
+    /// Creates an empty record of the regions that contribute data to a rule evaluated in
+    /// `own_region`.
     pub fn new(own_region: Option<String>) -> Self {
         Self { own_region, ..Self::default() }
     }
@@ -38,17 +39,17 @@ impl Provenance {
         self.sources.lock().with_data.insert(region.to_owned());
     }
 
-    pub(crate) fn set_recorded_gaps(&self, gaps: RecordedGaps) {
+    pub(crate) fn set_regions_missing_from_rules(&self, gaps: RecordedGaps) {
         self.sources.lock().recorded = Some(gaps);
     }
 
     /// Returns the regions that contributed data. A recorded series counts for all regions that it
     /// was computed from.
-    pub fn regions_with_data(&self, all_regions: &[String]) -> BTreeSet<String> {
+    pub fn regions_contributing_to_result(&self, all_regions: &[String]) -> BTreeSet<String> {
         let sources = self.sources.lock();
         let mut regions = sources.with_data.clone();
         if let Some(gaps) = sources.recorded {
-            let unseen: Vec<&String> = gaps.in_all_newest.matching_names(all_regions).collect();
+            let unseen: Vec<&String> = gaps.in_all_newest.filter_region_names(all_regions).collect();
             regions.extend(all_regions.iter().filter(|name| !unseen.contains(name)).cloned());
         }
         regions
@@ -57,9 +58,9 @@ impl Provenance {
     /// Returns two subsets of `all_regions`: the regions that were missing when the newest samples
     /// of global rules were recorded, and those that were missing for the newest samples or for
     /// many older ones.
-    pub fn regions_missing_from_recordings(&self, all_regions: &[String]) -> [BTreeSet<String>; 2] {
+    pub fn regions_missing_from_rule_samples(&self, all_regions: &[String]) -> [BTreeSet<String>; 2] {
         let recorded = self.sources.lock().recorded;
         let masks = recorded.map(|gaps| [gaps.in_some_newest, gaps.in_many]).unwrap_or_default();
-        masks.map(|mask| mask.matching_names(all_regions).cloned().collect())
+        masks.map(|mask| mask.filter_region_names(all_regions).cloned().collect())
     }
 }

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use engine::EvalContext;
-use engine::distribute::{Part, Partial, run_parts_with_delegate};
+use engine::distribute::{Part, Partial, evaluate_pushdowns_with_delegate};
 use model::scope::{GLOBAL, SCOPE_LABEL, is_global};
 use model::seam::{
     Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
@@ -27,7 +27,10 @@ impl<S> RegionLabelledSource<S> {
 
     /// Rewrites `request` for the wrapped source by removing the matchers on the region label.
     /// Returns `None` if those matchers exclude every series.
-    fn to_inner_request(&self, request: &SelectRequest) -> Result<Option<SelectRequest>, Failure> {
+    fn without_region_label_matchers(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<Option<SelectRequest>, Failure> {
         let Some((name, value)) = &self.label else { return Ok(Some(request.clone())) };
         let (label_matchers, mut matchers): (Vec<Matcher>, Vec<Matcher>) =
             request.matchers.iter().cloned().partition(|matcher| matcher.name() == name);
@@ -63,7 +66,7 @@ fn matcher_excluding_global_rule_series() -> Option<Matcher> {
 impl<T: SeriesSource> RegionLabelledSource<Box<T>> {
     /// Evaluates the pushed-down subexpressions `parts` over this source. `store` is the remote
     /// store behind the source, if there is one.
-    pub(crate) fn evaluate_parts(
+    pub(crate) fn evaluate_pushed_down_subexpressions(
         &self,
         parts: &[Part],
         context: &EvalContext,
@@ -72,14 +75,15 @@ impl<T: SeriesSource> RegionLabelledSource<Box<T>> {
     ) -> Result<Partial, Failure> {
         if self.label.is_some()
             && store.is_none_or(Store::is_isobar)
-            && let Some(rejection) = global_series::reject_global_series(parts, &*self.source, context)?
+            && let Some(rejection) =
+                global_series::reject_pushdown_over_global_rule_series(parts, &*self.source, context)?
         {
             return Ok(rejection);
         }
         let delegate = |part: &Part| {
             store.map_or(Ok(None), |store| store.push_down_aggregation(part, self.label.as_ref(), context))
         };
-        run_parts_with_delegate(parts, self, context, order, &delegate)
+        evaluate_pushdowns_with_delegate(parts, self, context, order, &delegate)
     }
 }
 
@@ -106,7 +110,7 @@ impl<S> SeriesIter for LabelledIter<'_, S> {
 
 impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabelledSource<S> {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.select_projected(request, &Projection::default())
+        self.select_with_projection(request, &Projection::default())
     }
 
     fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
@@ -115,16 +119,16 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         })
     }
 
-    fn select_projected<'a>(
+    fn select_with_projection<'a>(
         &'a self,
         request: &SelectRequest,
         projection: &Projection,
     ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         if self.label.is_none() {
-            return self.source.select_projected(request, projection);
+            return self.source.select_with_projection(request, projection);
         }
 
-        let mut inner_request = self.to_inner_request(request)?;
+        let mut inner_request = self.without_region_label_matchers(request)?;
         if let Some(SelectRequest { matchers, .. }) = &mut inner_request
             && *matchers == request.matchers
             && global_series::selected_metric_name(matchers).is_none()
@@ -132,8 +136,9 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
             matchers.extend(matcher_excluding_global_rule_series());
         }
 
-        let series =
-            inner_request.map(|request| self.source.select_projected(&request, projection)).transpose()?;
+        let series = inner_request
+            .map(|request| self.source.select_with_projection(&request, projection))
+            .transpose()?;
         Ok(Box::new(LabelledIter { source: self, series }))
     }
 
@@ -141,7 +146,7 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         if self.label.is_none() {
             return self.source.series(request, limit);
         }
-        let Some(request) = self.to_inner_request(request)? else { return Ok(Vec::new()) };
+        let Some(request) = self.without_region_label_matchers(request)? else { return Ok(Vec::new()) };
         Ok(self
             .source
             .series(&request, limit)?
@@ -151,7 +156,7 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        let Some(request) = self.to_inner_request(request)? else { return Ok(Vec::new()) };
+        let Some(request) = self.without_region_label_matchers(request)? else { return Ok(Vec::new()) };
         let mut names = self.source.label_names(&request, limit)?;
         if let Some((name, _)) = &self.label
             && !names.is_empty()
@@ -170,7 +175,7 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        let Some(inner_request) = self.to_inner_request(request)? else { return Ok(Vec::new()) };
+        let Some(inner_request) = self.without_region_label_matchers(request)? else { return Ok(Vec::new()) };
         match &self.label {
             Some((added_name, value)) if added_name == name => {
                 let has_series = !global_series::selects_only_global_rule_series(&request.matchers)
@@ -186,7 +191,7 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let Some(request) = self.to_inner_request(request)? else { return Ok(Vec::new()) };
+        let Some(request) = self.without_region_label_matchers(request)? else { return Ok(Vec::new()) };
         let exemplars = self.source.exemplars(&request)?;
         Ok(exemplars
             .into_iter()

@@ -61,7 +61,8 @@ impl Regions {
                 },
                 clock: Arc::clone(clock),
             },
-            // Only the requesting frontend records active queries in a file.
+            // Disable the active query log here: only the frontend that received the query writes
+            // that file.
             query_config: crate::Config { active_file: None, ..query_config.clone() },
             metrics: Metrics::register(registry),
         }
@@ -73,14 +74,14 @@ impl Regions {
     }
 
     /// Replaces the configured regions, reusing those whose configuration is unchanged.
-    pub fn apply_config(&self, configs: &[RegionConfig]) {
+    pub fn apply_region_configs(&self, configs: &[RegionConfig]) {
         let mut configured = self.configured.lock();
         if configs.iter().eq(configured.iter().map(|(config, _)| config)) {
             return;
         }
 
         for (removed, _) in configured.iter().filter(|(config, _)| !configs.contains(config)) {
-            self.metrics.remove_region(&removed.name);
+            self.metrics.remove_region_counters(&removed.name);
             RegionIdentity::unregister_region(&self.link_context.identities, &removed.name);
         }
 
@@ -100,10 +101,10 @@ impl Regions {
     }
 
     fn build_region(&self, config: &RegionConfig) -> Region {
-        let counters = self.metrics.counters_for(&config.name);
+        let counters = self.metrics.counters_for_region(&config.name);
         let link = Link::new(config, &self.link_context, counters);
-        let store = Arc::new(Store::new(Arc::clone(&link), self.build_replica_links(&link)));
-        let raw = self.build_foreign_region(Arc::clone(&store));
+        let store = Arc::new(Store::new(Arc::clone(&link), self.build_ha_replica_connections(&link)));
+        let raw = self.build_third_party_region(Arc::clone(&store));
         let transport: Arc<dyn RegionTransport> = match config.kind.is_isobar() {
             true => Arc::new(VersionFallback { link: Arc::clone(&link), raw }),
             false => Arc::new(raw),
@@ -143,12 +144,13 @@ impl Regions {
 
     /// Creates a link to each server if `region` is a Prometheus HA pair, so that each server has
     /// its own timeout and circuit breaker.
-    fn build_replica_links(&self, region: &Link) -> Vec<Arc<Link>> {
+    fn build_ha_replica_connections(&self, region: &Link) -> Vec<Arc<Link>> {
         if !region.config.is_prometheus_ha_pair() {
             return Vec::new();
         }
-        // The replica links get separate identities and failure counters: `Store` checks the
-        // identity of the whole pair, and counts a failure only if no replica responds.
+        // The connections to the two Prometheus replicas get separate identity records and failure
+        // counters: `Store` checks the identity of the HA pair as a whole, and counts a failure
+        // only if no replica responds.
         let context = LinkContext { identities: Identities::default(), ..self.link_context.clone() };
         let counters = RegionCounters { failures: Counter::default(), ..region.counters.clone() };
 
@@ -160,10 +162,10 @@ impl Regions {
         replicas.map(|config| Link::new(&config, &context, counters.clone())).collect()
     }
 
-    fn build_foreign_region(&self, store: Arc<Store>) -> ForeignRegion {
+    fn build_third_party_region(&self, store: Arc<Store>) -> ForeignRegion {
         let reader = Arc::new(super::foreign::StoreReader { store: Arc::clone(&store) });
-        // The requesting frontend's metrics already count the query, so this inner frontend gets a
-        // throwaway registry.
+        // The frontend that received the query already counts it in its metrics, so the frontend
+        // that evaluates this region's raw series gets a throwaway registry.
         let clock = Arc::clone(&self.link_context.clock);
         ForeignRegion {
             frontend: Frontend::new(reader, self.query_config.clone(), clock, &mut Registry::default()),

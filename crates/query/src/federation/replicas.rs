@@ -8,8 +8,10 @@ mod counter;
 #[cfg(test)]
 mod random_tests;
 
-use engine::distribute::{RecordedGaps, merge_recordings};
-use formats::import::{fill_gaps, fill_gaps_without_reset_check, is_stale_at, select_samples};
+use engine::distribute::{RecordedGaps, merge_samples_from_other_region};
+use formats::import::{
+    copy_samples_at_positions, fill_gaps_from_other_replica, fill_gaps_without_reset_check, is_stale_at,
+};
 use model::seam::SeriesData;
 
 use self::counter::{CounterMatch, ReplicaCounter};
@@ -23,7 +25,7 @@ pub(crate) fn merge_replica_samples(preferred: &mut SeriesData, mut other: Serie
     if lacks_regions || model::scope::is_global(&preferred.labels) {
         // Each region evaluates a global rule at the same times, so for each time the sample that
         // was computed from more regions is kept.
-        return merge_recordings(preferred, &other);
+        return merge_samples_from_other_region(preferred, &other);
     }
 
     if preferred.timestamps.is_empty() {
@@ -31,11 +33,11 @@ pub(crate) fn merge_replica_samples(preferred: &mut SeriesData, mut other: Serie
         return;
     }
 
-    align_rounded_values(preferred, &mut other);
-    let merged = fill_gaps_in_order(preferred, &other);
+    remove_rounding_differences_between_replicas(preferred, &mut other);
+    let merged = fill_gaps_without_false_counter_resets(preferred, &other);
 
-    // Use `other` instead if only it has the two samples that a rate needs: a scrape that is
-    // missing at the edge of a short range does not show as a gap.
+    // Use the replica `other` instead of the merged series if only it has the two samples that a
+    // rate needs: a scrape that is missing at the edge of a short range does not show as a gap.
     let other_has_rate =
         count_non_stale_samples(&other) == other.timestamps.len() && other.timestamps.len() > 1;
     *preferred = if other_has_rate && count_non_stale_samples(&merged) < 2 { other } else { merged };
@@ -48,7 +50,7 @@ fn count_non_stale_samples(data: &SeriesData) -> usize {
 
 /// Fills the gaps of `preferred` with samples of `other`. If the series is a counter, samples that
 /// would be out of order by value are left out.
-fn fill_gaps_in_order(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
+fn fill_gaps_without_false_counter_resets(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
     let merged = fill_gaps_without_reset_check(preferred, other);
     if merged.timestamps == preferred.timestamps && merged.values == preferred.values {
         return merged;
@@ -56,27 +58,28 @@ fn fill_gaps_in_order(preferred: &SeriesData, other: &SeriesData) -> SeriesData 
 
     let preferred_counter = ReplicaCounter::from_series(preferred);
     let other_counter = ReplicaCounter::from_series(other);
-    let merged = match preferred_counter.compare_with_replica(&other_counter) {
+    let merged = match preferred_counter.compare_counter_with_replica(&other_counter) {
         CounterMatch::Same => merged,
-        CounterMatch::Unknown => fill_gaps(preferred, other),
+        CounterMatch::Unknown => fill_gaps_from_other_replica(preferred, other),
         CounterMatch::Different => {
             // The replicas scraped different counters, so values of `other` inside a gap would show
             // as a jump and a reset. Use only those outside the time span of `preferred`.
             let span = preferred.timestamps[0]..=preferred.timestamps[preferred.timestamps.len() - 1];
             let outside =
                 (0..other.timestamps.len()).filter(|index| !span.contains(&other.timestamps[*index]));
-            fill_gaps(preferred, &select_samples(other, outside))
+            fill_gaps_from_other_replica(preferred, &copy_samples_at_positions(other, outside))
         }
     };
 
-    let is_in_order =
-        |index: &usize| !preferred_counter.is_out_of_order(&other_counter, merged.timestamps[*index]);
-    select_samples(&merged, (0..merged.timestamps.len()).filter(is_in_order))
+    let is_in_order = |index: &usize| {
+        !preferred_counter.is_out_of_order_by_counter_value(&other_counter, merged.timestamps[*index])
+    };
+    copy_samples_at_positions(&merged, (0..merged.timestamps.len()).filter(is_in_order))
 }
 
 /// Replaces each value of `other` with a neighbouring value of `preferred` if they differ only by
 /// rounding. An idle counter would otherwise decrease where the two replicas meet.
-fn align_rounded_values(preferred: &SeriesData, other: &mut SeriesData) {
+fn remove_rounding_differences_between_replicas(preferred: &SeriesData, other: &mut SeriesData) {
     for (timestamp, value) in other.timestamps.iter().zip(&mut other.values) {
         let next = preferred.timestamps.partition_point(|candidate| candidate < timestamp);
         let neighbours = &preferred.values[next.saturating_sub(1)..preferred.values.len().min(next + 1)];
@@ -104,7 +107,7 @@ mod tests {
 
     /// Returns scrapes 0 to 99 except those in `gap`, with timestamps `offset` ms after each full
     /// interval.
-    fn scraped_series(offset: i64, gap: Range<i64>, value: impl Fn(i64) -> f64) -> SeriesData {
+    fn build_scraped_series_with_gap(offset: i64, gap: Range<i64>, value: impl Fn(i64) -> f64) -> SeriesData {
         let timestamps: Vec<i64> =
             (0..100).filter(|n| !gap.contains(n)).map(|n| n * INTERVAL + offset).collect();
         SeriesData {
@@ -125,8 +128,11 @@ mod tests {
         for offset in (0..INTERVAL).step_by(1_000) {
             for skew in [-20_000, -7_000, -2_000, 0, 2_000, 7_000, 20_000] {
                 for gap in [0..0, 0..30, 40..60, 70..100] {
-                    let preferred = scraped_series(0, gap.clone(), |timestamp| 1e6 + timestamp as f64);
-                    let other = scraped_series(offset, 32..38, |timestamp| 1e6 + (timestamp + skew) as f64);
+                    let preferred =
+                        build_scraped_series_with_gap(0, gap.clone(), |timestamp| 1e6 + timestamp as f64);
+                    let other = build_scraped_series_with_gap(offset, 32..38, |timestamp| {
+                        1e6 + (timestamp + skew) as f64
+                    });
                     let merged = merge_replicas(preferred, other);
 
                     let case = format!("offset {offset}, skew {skew}, gap {gap:?}");
@@ -146,8 +152,8 @@ mod tests {
         for rounded in [1_234.567_890_12, 1_234.567_890_13] {
             for gap in [0..30, 40..60, 70..100] {
                 let merged = merge_replicas(
-                    scraped_series(0, gap, |_| 1_234.567_890_123_456),
-                    scraped_series(1_000, 0..0, |_| rounded),
+                    build_scraped_series_with_gap(0, gap, |_| 1_234.567_890_123_456),
+                    build_scraped_series_with_gap(1_000, 0..0, |_| rounded),
                 );
                 assert_eq!(counter_resets(&merged), []);
                 assert!(merged.timestamps.len() >= 99);
@@ -157,10 +163,11 @@ mod tests {
 
     #[test]
     fn gap_is_not_filled_from_a_replica_that_scraped_a_different_counter() {
-        let restarted = scraped_series(0, 40..60, |timestamp| (timestamp % (60 * INTERVAL)) as f64);
+        let restarted =
+            build_scraped_series_with_gap(0, 40..60, |timestamp| (timestamp % (60 * INTERVAL)) as f64);
         let merged = merge_replicas(
             restarted.clone(),
-            scraped_series(1_000, 0..0, |timestamp| 1e9 + timestamp as f64),
+            build_scraped_series_with_gap(1_000, 0..0, |timestamp| 1e9 + timestamp as f64),
         );
         assert_eq!(merged.values, restarted.values);
     }
@@ -168,7 +175,10 @@ mod tests {
     #[test]
     fn long_gap_with_a_counter_reset_is_filled_completely() {
         let value = |timestamp| ((timestamp + 1_000 * INTERVAL) % (1_088 * INTERVAL)) as f64;
-        let merged = merge_replicas(scraped_series(0, 10..90, value), scraped_series(1_000, 0..0, value));
+        let merged = merge_replicas(
+            build_scraped_series_with_gap(0, 10..90, value),
+            build_scraped_series_with_gap(1_000, 0..0, value),
+        );
         assert_eq!(merged.timestamps.len(), 100);
         assert_eq!(counter_resets(&merged).len(), 1);
     }
@@ -179,8 +189,8 @@ mod tests {
             for gap in [1..100, 0..99] {
                 let both = if gap.start == 0 { 0..98 } else { 2..100 };
                 let merged = merge_replicas(
-                    scraped_series(7_000, gap, |_| 1.0),
-                    scraped_series(offset, both, |_| 1.0),
+                    build_scraped_series_with_gap(7_000, gap, |_| 1.0),
+                    build_scraped_series_with_gap(offset, both, |_| 1.0),
                 );
                 assert_eq!(merged.timestamps.len(), 2, "offset {offset}");
             }
@@ -190,15 +200,27 @@ mod tests {
     #[test]
     fn a_series_ends_only_when_it_ends_on_both_replicas() {
         let ending = |offset| {
-            let mut data = scraped_series(offset, 51..100, |_| 1.0);
+            let mut data = build_scraped_series_with_gap(offset, 51..100, |_| 1.0);
             data.values[50] = model::stale_nan();
             data
         };
         let count_stale_markers =
             |data: SeriesData| (0..data.timestamps.len()).filter(|index| is_stale_at(&data, *index)).count();
 
-        assert_eq!(count_stale_markers(merge_replicas(ending(0), scraped_series(1_000, 0..0, |_| 1.0))), 0);
-        assert_eq!(count_stale_markers(merge_replicas(scraped_series(0, 0..0, |_| 1.0), ending(1_000))), 0);
+        assert_eq!(
+            count_stale_markers(merge_replicas(
+                ending(0),
+                build_scraped_series_with_gap(1_000, 0..0, |_| 1.0)
+            )),
+            0
+        );
+        assert_eq!(
+            count_stale_markers(merge_replicas(
+                build_scraped_series_with_gap(0, 0..0, |_| 1.0),
+                ending(1_000)
+            )),
+            0
+        );
         assert_eq!(count_stale_markers(merge_replicas(ending(0), ending(1_000))), 1);
     }
 }

@@ -9,7 +9,7 @@ use engine::distribute::Fragment;
 use model::{Failure, TenantId, TimeRange};
 
 use super::missing_regions::Warnings;
-use crate::distributed::fan_out::{FanOut, FanOutRequest, NodeShards, merge_partials};
+use crate::distributed::fan_out::{FanOut, FanOutRequest, NodeShards, merge_partial_query_results};
 use crate::distributed::lookup::{LOOKUP_TAG, Lookup, LookupRequest, LookupResponse};
 use crate::error::QueryError;
 use crate::frontend::{CallContext, Frontend, Options};
@@ -21,7 +21,7 @@ impl Frontend {
     ///
     /// # Errors
     /// Fails like a local query. A request with another encoding version is rejected.
-    pub async fn serve_region_request(
+    pub async fn serve_federated_query_request(
         &self,
         tenant: TenantId,
         request: &[u8],
@@ -31,17 +31,17 @@ impl Frontend {
         let options = Options { memory, ..Options::for_tenant(tenant) };
         let run = async {
             if let Some((&LOOKUP_TAG, rest)) = request.split_first() {
-                return self.serve_region_lookup(options, Lookup::decode(rest)?, warnings).await;
+                return self.serve_federated_metadata_lookup(options, Lookup::decode(rest)?, warnings).await;
             }
             let fragment = Fragment::decode(request)?;
-            self.for_remote_query_part(fragment.is_rule)
-                .serve_region_fragment(options, fragment, warnings)
+            self.frontend_for_peer_query(fragment.is_rule)
+                .serve_federated_query_fragment(options, fragment, warnings)
                 .await
         };
-        self.run_with_metrics("region", run).await
+        self.run_query_recording_metrics("region", run).await
     }
 
-    async fn serve_region_fragment(
+    async fn serve_federated_query_fragment(
         &self,
         options: Options,
         fragment: Fragment,
@@ -49,23 +49,26 @@ impl Frontend {
     ) -> Result<Vec<u8>, QueryError> {
         let options =
             Options { timeout: Some(fragment.deadline), read_level: fragment.read_level, ..options };
-        let text = fragment.parts.iter().map(engine::distribute::Part::text).collect::<Vec<_>>().join("; ");
-        for expr in fragment.parts.iter().filter_map(|part| self.parse_expr(part.text()).ok()) {
-            self.count_expr_reads(&options.tenant, &expr);
+        let text =
+            fragment.parts.iter().map(engine::distribute::Part::promql_text).collect::<Vec<_>>().join("; ");
+        for expr in fragment.parts.iter().filter_map(|part| self.parse_expr(part.promql_text()).ok()) {
+            self.record_metrics_read_by_expr(&options.tenant, &expr);
         }
 
-        let mut call = self.begin_call("region", text, &options).into_remote_query_part();
+        let mut call = self.begin_query_tracking("region", text, &options).mark_as_remote_query_fragment();
         loop {
             let result = call
-                .run_cancellable_attempt(self.gather_and_merge_partials(&call, &fragment, warnings))
+                .run_cancellable_query_attempt(
+                    self.gather_and_merge_partial_results(&call, &fragment, warnings),
+                )
                 .await;
-            if let Some(result) = call.finish_or_restart(result).await {
+            if let Some(result) = call.finish_query_or_await_restart(result).await {
                 return result;
             }
         }
     }
 
-    async fn gather_and_merge_partials(
+    async fn gather_and_merge_partial_results(
         &self,
         call: &CallContext,
         fragment: &Fragment,
@@ -79,28 +82,31 @@ impl Frontend {
         let responses = loop {
             let (groups, fan_out) = self.fan_out_to_all_shards(call, &fragment.extra_label, warnings)?;
             if let Some(responses) =
-                fan_out.gather_responses(&request, groups, &mut Default::default()).await?
+                fan_out.fan_out_and_collect_responses(&request, groups, &mut Default::default()).await?
             {
                 break responses;
             }
         };
 
-        // Take a permit from the pool for fragments, because the requesting frontend's queries may
-        // hold all query permits while they wait for this response.
-        let permit = self.leaf_pool().acquire_permit(&call.tenant, call.deadline).await?;
+        // Take a concurrency permit from the separate pool for query fragments, because the
+        // requesting frontend's queries may hold all query permits while they wait for this
+        // response.
+        let permit = self.query_fragment_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
         let account = Arc::clone(&call.account);
         let work = move || {
-            let mut merged = merge_partials(&parts, responses, &context, &context.budget)?;
-            merged.set_step_counts(
-                context.step_counts.as_deref().map(StepCounts::counts_by_step).unwrap_or_default(),
+            let mut merged = merge_partial_query_results(&parts, responses, &context, &context.budget)?;
+            merged.set_samples_per_step(
+                context.step_counts.as_deref().map(StepCounts::sample_counts_by_step).unwrap_or_default(),
             );
-            account.reserve_for_encoding(context.budget.used_bytes())?;
+            account.reserve_memory_for_result_encoding(context.budget.used_bytes())?;
             Ok(merged.encode())
         };
-        self.leaf_pool().run_on_compute_thread(permit, call.deadline, &call.budget, work).await
+        self.query_fragment_permit_pool()
+            .run_on_compute_thread(permit, call.deadline, &call.budget, work)
+            .await
     }
 
-    async fn serve_region_lookup(
+    async fn serve_federated_metadata_lookup(
         &self,
         options: Options,
         lookup: Lookup,
@@ -110,15 +116,21 @@ impl Frontend {
             lookup;
         let options = Options { timeout: Some(deadline), read_level, ..options };
         let mut call = self
-            .begin_call("region", crate::frontend::format_selectors(&selectors), &options)
-            .into_remote_query_part();
+            .begin_query_tracking("region", crate::frontend::format_selectors(&selectors), &options)
+            .mark_as_remote_query_fragment();
 
         loop {
             let run = async {
                 loop {
                     let (groups, fan_out) = self.fan_out_to_all_shards(&call, &label, warnings)?;
                     let found = fan_out
-                        .run_lookup(lookup_request.clone(), selectors.clone(), range, limit, groups)
+                        .fan_out_label_or_metadata_lookup(
+                            lookup_request.clone(),
+                            selectors.clone(),
+                            range,
+                            limit,
+                            groups,
+                        )
                         .await?;
                     match (found, &lookup_request) {
                         (Some(LookupResponse::Digest(digest)), LookupRequest::Digest(known_hashes)) => {
@@ -129,8 +141,8 @@ impl Frontend {
                     }
                 }
             };
-            let result = call.run_cancellable_attempt(run).await;
-            if let Some(result) = call.finish_or_restart(result).await {
+            let result = call.run_cancellable_query_attempt(run).await;
+            if let Some(result) = call.finish_query_or_await_restart(result).await {
                 return result;
             }
         }
@@ -143,8 +155,8 @@ impl Frontend {
         label: &Option<(String, String)>,
         warnings: &'f Warnings,
     ) -> Result<(Vec<NodeShards>, FanOut<'f>), QueryError> {
-        let reader = self.reader();
-        if reader.shards_may_overlap(TimeRange::ALL) {
+        let reader = self.shard_reader();
+        if reader.series_may_span_shards(TimeRange::ALL) {
             let message = "this region was resharded and cannot yet serve a query across all its shards";
             return Err(Failure::new(model::Code::Unimplemented, message).into());
         }
@@ -152,7 +164,7 @@ impl Frontend {
         let fan_out = FanOut {
             label: label.clone(),
             warnings: Some(warnings),
-            ..self.new_fan_out(call, reader.epoch())
+            ..self.new_query_fan_out(call, reader.shard_map_epoch())
         };
         let groups =
             reader.group_shards_by_node(&reader.shards_for_selector(&call.tenant, &[], TimeRange::ALL));

@@ -30,7 +30,7 @@ pub mod headers {
 /// Sends query fragments and label or metadata lookups to a region.
 pub trait RegionTransport: Send + Sync {
     /// Sends `request` for `tenant` to the region, which serves it with
-    /// [`crate::Frontend::serve_region_request`]. Fails with [`model::Code::Unavailable`] if no
+    /// [`crate::Frontend::serve_federated_query_request`]. Fails with [`model::Code::Unavailable`] if no
     /// endpoint responds. The region's warnings are added to `warnings`.
     fn send_request<'a>(
         &'a self,
@@ -64,7 +64,7 @@ pub trait RegionLink: Send + Sync {
     fn cluster_id(&self) -> Option<u64>;
 
     /// Probes each endpoint, and returns the results with the link's counters.
-    fn probe_status<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus>;
+    fn probe_region_endpoints<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus>;
 }
 
 /// The health and traffic of the link to a region.

@@ -77,8 +77,11 @@ impl Frontend {
 
         let context =
             self.new_eval_context(&options(), range.1, false, model::seam::QueryBudget::unlimited());
-        let (groups, _) =
-            self.locate_query_shards(&root, model::StepGrid::range(range.0, range.1, range.2), &context);
+        let (groups, _) = self.locate_query_shards(
+            &root,
+            model::StepGrid::for_range_query(range.0, range.1, range.2),
+            &context,
+        );
         let mut shards = Vec::new();
         for shard in
             groups.into_iter().flat_map(|(_, shards)| shards).collect::<std::collections::BTreeSet<_>>()
@@ -89,7 +92,7 @@ impl Frontend {
                 Cost { series: cost.series, error: cost.error, .. } =
                     single_shard.measure_query_cost(&leaves.join(" + "), true, range, &options()).await;
             }
-            shards.push(match region_name(self.reader(), &[shard]) {
+            shards.push(match region_name(self.shard_reader(), &[shard]) {
                 Some(region) => json!({"region": region, "cost": cost}),
                 None => json!({"shard": shard.0, "cost": cost}),
             });

@@ -33,8 +33,8 @@ pub(crate) struct CallLimits {
 }
 
 impl CallLimits {
-    /// Lowers the memory limit to `memory_bytes`, the limit of the node that sent this part of a
-    /// distributed query. 0 means no limit.
+    /// Lowers the memory limit to `memory_bytes`, the limit of the node that sent this fragment of
+    /// a distributed query. 0 means no limit.
     pub(crate) fn cap_memory_limit(mut self, memory_bytes: u64) -> Self {
         if memory_bytes != 0 && !(1..memory_bytes).contains(&self.query.memory_bytes) {
             self.query.memory_bytes = memory_bytes;
@@ -68,16 +68,16 @@ fn cancelled_error() -> QueryError {
 }
 
 impl CallContext {
-    /// Marks the call as a part of another node's or region's query, which shortens its wait for
-    /// memory.
-    pub(crate) fn into_remote_query_part(mut self) -> Self {
+    /// Marks the request as a fragment of another node's or region's query, which shortens the time
+    /// that it may wait for memory.
+    pub(crate) fn mark_as_remote_query_fragment(mut self) -> Self {
         self.memory_deadline = self.deadline.min(self.started + PART_MEMORY_WAIT);
         self
     }
 
     /// Runs one attempt of the query until it finishes, is cancelled by an administrator, or is
     /// preempted to free memory.
-    pub(crate) async fn run_cancellable_attempt<T>(
+    pub(crate) async fn run_cancellable_query_attempt<T>(
         &self,
         run: impl Future<Output = Result<T, QueryError>>,
     ) -> Result<T, QueryError> {
@@ -95,14 +95,14 @@ impl CallContext {
         }
         let value = result?;
         self.budget.check_sample_limit()?;
-        self.account.hold_result_memory(self.budget.used_bytes())?;
-        self.result_memory.set_account(Some(Arc::clone(&self.account)));
+        self.account.reserve_memory_for_query_result(self.budget.used_bytes())?;
+        self.result_memory.set_query_memory_account(Some(Arc::clone(&self.account)));
         Ok(value)
     }
 
     /// Returns the final result of the request, given the `result` of one attempt. If the attempt
     /// was preempted to free memory, waits until the query may restart and returns `None`.
-    pub(crate) async fn finish_or_restart<T>(
+    pub(crate) async fn finish_query_or_await_restart<T>(
         &mut self,
         result: Result<T, QueryError>,
     ) -> Option<Result<T, QueryError>> {
@@ -113,12 +113,12 @@ impl CallContext {
         self.restarts += 1;
         // The previous attempt's memory is freed only once its threads have also dropped their
         // references to its budget.
-        self.account = self.account.open_for_next_attempt();
-        self.budget = threads::cooperative_budget(self.limits.query, Arc::clone(&self.account));
-        self.active.replace_budget(Arc::clone(&self.budget));
+        self.account = self.account.open_account_for_query_retry();
+        self.budget = threads::new_cpu_yielding_query_budget(self.limits.query, Arc::clone(&self.account));
+        self.active.replace_query_resource_budget(Arc::clone(&self.budget));
 
         tokio::select! {
-            () = self.account.wait_for_restart() => None,
+            () = self.account.wait_for_memory_to_restart_query() => None,
             () = self.active.stopped.cancelled() => Some(Err(cancelled_error())),
             () = tokio::time::sleep_until(self.memory_deadline) => Some(Err(self.account.out_of_memory_error().into())),
         }
@@ -164,29 +164,35 @@ impl Frontend {
         tenant: &TenantId,
         limits: QueryLimits,
     ) -> (Arc<QueryBudget>, Arc<Account>) {
-        let account = self.inner.config.memory.open_account(tenant, limits.is_rule);
-        (threads::cooperative_budget(limits, Arc::clone(&account)), account)
+        let account = self.inner.config.memory.open_query_memory_account(tenant, limits.is_rule);
+        (threads::new_cpu_yielding_query_budget(limits, Arc::clone(&account)), account)
     }
 
     /// Starts tracking a request under the limits of its tenant, and records it in the active query
     /// file.
-    pub(crate) fn begin_call(&self, kind: &'static str, text: String, options: &Options) -> CallContext {
-        let call = self.begin_call_with_limits(kind, text, options, self.tenant_limits(&options.tenant));
+    pub(crate) fn begin_query_tracking(
+        &self,
+        kind: &'static str,
+        text: String,
+        options: &Options,
+    ) -> CallContext {
+        let call =
+            self.begin_query_tracking_with_limits(kind, text, options, self.tenant_limits(&options.tenant));
         call.active.record_in_active_query_file();
         call
     }
 
     /// Starts tracking a request under `limits`, without recording it in the active query file yet.
-    pub(crate) fn begin_call_with_limits(
+    pub(crate) fn begin_query_tracking_with_limits(
         &self,
         kind: &'static str,
         text: String,
         options: &Options,
         limits: CallLimits,
     ) -> CallContext {
-        // Release the caller's previous result, so that a caller with several requests never waits
-        // for memory that it holds itself.
-        options.memory.set_account(None);
+        // Release the memory reserved for the caller's previous query result, so that a caller with
+        // several requests never waits for memory that it holds itself.
+        options.memory.set_query_memory_account(None);
 
         let inner = &self.inner;
         let started = Instant::now();

@@ -27,14 +27,21 @@ impl Frontend {
     ) -> Result<Vec<Labels>, QueryError> {
         let run = async {
             match self
-                .execute_lookup("series", LookupRequest::Series, selectors, range, limit, options)
+                .execute_label_or_metadata_lookup(
+                    "series",
+                    LookupRequest::Series,
+                    selectors,
+                    range,
+                    limit,
+                    options,
+                )
                 .await?
             {
                 LookupResponse::Series(series) => Ok(series),
                 _ => Err(unexpected_response_error()),
             }
         };
-        self.run_with_metrics("series", run).await
+        self.run_query_recording_metrics("series", run).await
     }
 
     /// Returns the sorted label names of the series that match any of `selectors`, or of all series
@@ -54,7 +61,7 @@ impl Frontend {
             limit,
             options,
         );
-        self.run_with_metrics("labels", run).await
+        self.run_query_recording_metrics("labels", run).await
     }
 
     /// Returns the sorted values of the label `name` in the series that match any of `selectors`,
@@ -76,7 +83,7 @@ impl Frontend {
             limit,
             options,
         );
-        self.run_with_metrics("label_values", run).await
+        self.run_query_recording_metrics("label_values", run).await
     }
 
     /// Returns the exemplars in `range` of the series that match any of `selectors`, sorted by
@@ -88,24 +95,24 @@ impl Frontend {
         options: &Options,
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
         let run = async {
-            let mut call = self.begin_call("exemplars", format_selectors(&selectors), options);
+            let mut call = self.begin_query_tracking("exemplars", format_selectors(&selectors), options);
             let inner = &self.inner;
             let pool = if options.for_frontend { &inner.leaf_pool } else { &inner.lookup_pool };
             loop {
                 let result = call
-                    .run_cancellable_attempt(self.run_exemplars_attempt(
+                    .run_cancellable_query_attempt(self.run_exemplars_attempt(
                         &call,
                         pool,
                         selectors.clone(),
                         range,
                     ))
                     .await;
-                if let Some(result) = call.finish_or_restart(result).await {
+                if let Some(result) = call.finish_query_or_await_restart(result).await {
                     return result;
                 }
             }
         };
-        self.run_with_metrics("exemplars", run).await
+        self.run_query_recording_metrics("exemplars", run).await
     }
 
     /// Returns the metadata of all metric families, or only of `family` if it is given, sorted by
@@ -118,14 +125,21 @@ impl Frontend {
         let lookup_request = LookupRequest::Metadata(family.map(str::to_owned));
         let run = async {
             match self
-                .execute_lookup("metadata", lookup_request, Vec::new(), TimeRange::ALL, 0, options)
+                .execute_label_or_metadata_lookup(
+                    "metadata",
+                    lookup_request,
+                    Vec::new(),
+                    TimeRange::ALL,
+                    0,
+                    options,
+                )
                 .await?
             {
                 LookupResponse::Metadata(entries) => Ok(distinct_metadata(entries)),
                 _ => Err(unexpected_response_error()),
             }
         };
-        self.run_with_metrics("metadata", run).await
+        self.run_query_recording_metrics("metadata", run).await
     }
 
     async fn lookup_label_names_or_values(
@@ -137,15 +151,18 @@ impl Frontend {
         limit: usize,
         options: &Options,
     ) -> Result<StringList, QueryError> {
-        match self.execute_lookup(kind, lookup_request, selectors, range, limit, options).await? {
+        match self
+            .execute_label_or_metadata_lookup(kind, lookup_request, selectors, range, limit, options)
+            .await?
+        {
             LookupResponse::Strings(strings) => Ok(strings),
             _ => Err(unexpected_response_error()),
         }
     }
 
-    /// Runs a lookup with one request for each selector, or one without matchers if there are no
-    /// selectors.
-    async fn execute_lookup(
+    /// Runs a series, label or metadata lookup with one request for each selector, or one without
+    /// matchers if there are no selectors.
+    async fn execute_label_or_metadata_lookup(
         &self,
         kind: &'static str,
         lookup_request: LookupRequest,
@@ -157,7 +174,7 @@ impl Frontend {
         if selectors.is_empty() {
             selectors.push(Vec::new());
         }
-        let mut call = self.begin_call_with_limits(
+        let mut call = self.begin_query_tracking_with_limits(
             kind,
             format_selectors(&selectors),
             options,
@@ -165,7 +182,7 @@ impl Frontend {
         );
         loop {
             let result = call
-                .run_cancellable_attempt(self.run_lookup_attempt(
+                .run_cancellable_query_attempt(self.attempt_label_or_metadata_lookup(
                     &call,
                     &lookup_request,
                     &selectors,
@@ -173,13 +190,13 @@ impl Frontend {
                     limit,
                 ))
                 .await;
-            if let Some(result) = call.finish_or_restart(result).await {
+            if let Some(result) = call.finish_query_or_await_restart(result).await {
                 return result;
             }
         }
     }
 
-    async fn run_lookup_attempt(
+    async fn attempt_label_or_metadata_lookup(
         &self,
         call: &CallContext,
         lookup_request: &LookupRequest,
@@ -190,14 +207,14 @@ impl Frontend {
         let inner = &self.inner;
         loop {
             let permit = inner.lookup_pool.acquire_permit(&call.tenant, call.deadline).await?;
-            let epoch = self.reader.epoch();
+            let epoch = self.shard_reader.shard_map_epoch();
             let scopes: Vec<SelectorScope<'_>> =
                 selectors.iter().map(|matchers| SelectorScope { matchers, range }).collect();
-            let (groups, overlapping) = self.locate_shards(self.reader(), &call.tenant, &scopes);
+            let (groups, overlapping) = self.locate_shards(self.shard_reader(), &call.tenant, &scopes);
 
             if are_all_shards_local(&groups) {
                 let local_shards: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
-                let source = self.snapshot_shards(&local_shards, overlapping, call).await?;
+                let source = self.take_shard_snapshots(&local_shards, overlapping, call).await?;
                 let request = |matchers| SelectRequest {
                     tenant: call.tenant.clone(),
                     matchers,
@@ -209,7 +226,7 @@ impl Frontend {
                 let may_be_small =
                     source.supports_inline_reads() && matches!(lookup_request, LookupRequest::Values(_));
                 let lookup_request = lookup_request.clone();
-                let work = move || Ok(lookup_request.run_on_source(&source, &requests, limit)?);
+                let work = move || Ok(lookup_request.look_up_labels_or_metadata(&source, &requests, limit)?);
                 let found = match may_be_small.then(|| inner.lookup_pool.try_run_inline(&call.budget, &work))
                 {
                     Some(Some(found)) => found,
@@ -221,19 +238,26 @@ impl Frontend {
                             .await
                     }
                 };
-                if failed_due_to_shard_move(self.reader(), &local_shards, &found) {
+                if failed_due_to_shard_move(self.shard_reader(), &local_shards, &found) {
                     continue;
                 }
                 return found;
             }
 
-            // A multi-region lookup releases its permit, so that waiting for a slow region does not
-            // block other lookups.
-            let _permit = Some(permit).filter(|_| !reads_from_regions(self.reader()));
+            // A multi-region lookup releases its concurrency permit, so that waiting for a slow
+            // region does not block other lookups.
+            let _permit = Some(permit).filter(|_| !reads_from_regions(self.shard_reader()));
             call.active.record_in_active_query_file();
-            let fan_out = self.new_fan_out(call, epoch);
-            if let Some(response) =
-                fan_out.run_lookup(lookup_request.clone(), selectors.to_vec(), range, limit, groups).await?
+            let fan_out = self.new_query_fan_out(call, epoch);
+            if let Some(response) = fan_out
+                .fan_out_label_or_metadata_lookup(
+                    lookup_request.clone(),
+                    selectors.to_vec(),
+                    range,
+                    limit,
+                    groups,
+                )
+                .await?
             {
                 return Ok(response);
             }
@@ -249,7 +273,7 @@ impl Frontend {
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
         let scopes: Vec<SelectorScope<'_>> =
             selectors.iter().map(|matchers| SelectorScope { matchers, range }).collect();
-        let region_pool = self.region_read_pool(&call.tenant, &scopes);
+        let region_pool = self.region_read_permit_pool(&call.tenant, &scopes);
         let pool = region_pool.as_deref().unwrap_or(pool);
         let permit = pool.acquire_permit(&call.tenant, call.deadline).await?;
 

@@ -26,8 +26,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// the available memory changes without an event.
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A bit that is set in the arrival order of a query that waits for a slow region, so that it
-/// counts as younger than all other queries.
+/// A bit that is set in a query's arrival sequence number while it waits for a slow region, so that
+/// preemption treats it as younger than all other queries.
 const STALLED: u64 = 1 << 63;
 
 /// The signal that stops a query when it is preempted to free its memory.
@@ -59,9 +59,10 @@ pub(crate) struct Account {
     tenant: TenantId,
     is_rule: bool,
     signal: Arc<PreemptionSignal>,
-    /// A copy of this query's reserved bytes in the ledger, which can be read without the lock.
+    /// A copy of the number of bytes that this query has reserved in the node's memory budget,
+    /// readable without the lock.
     granted: AtomicU64,
-    /// The bytes set aside for encoding the result, see [`Account::reserve_for_encoding`].
+    /// The bytes set aside for encoding the result, see [`Account::reserve_memory_for_result_encoding`].
     encoding_bytes: AtomicU64,
     is_in_ledger: AtomicBool,
 }
@@ -87,7 +88,7 @@ impl Account {
         })
     }
 
-    fn ledger_entry<'s>(&self, state: &'s mut State) -> &'s mut Holder {
+    fn get_or_create_memory_ledger_entry<'s>(&self, state: &'s mut State) -> &'s mut Holder {
         self.is_in_ledger.store(true, Ordering::Relaxed);
         state.ledger.holders.entry(self.id).or_insert_with(|| Holder {
             tenant: self.tenant.clone(),
@@ -99,8 +100,8 @@ impl Account {
         })
     }
 
-    fn set_held_bytes(&self, state: &mut State, bytes: u64) {
-        if std::mem::replace(&mut self.ledger_entry(state).bytes, bytes) > bytes {
+    fn set_reserved_memory_bytes(&self, state: &mut State, bytes: u64) {
+        if std::mem::replace(&mut self.get_or_create_memory_ledger_entry(state).bytes, bytes) > bytes {
             self.shared.changed.notify_all();
         }
         self.granted.store(bytes, Ordering::Relaxed);
@@ -117,20 +118,20 @@ impl Account {
         }
 
         let bytes = needed.next_multiple_of(GRANT_BYTES).min(limit);
-        let mut state = self.shared.lock_and_update_capacity();
-        self.check_preempted()?;
+        let mut state = self.shared.lock_and_update_memory_capacity();
+        self.fail_if_preempted_for_memory()?;
         // Another thread of the query may have acquired the memory already.
-        if self.ledger_entry(&mut state).bytes >= bytes {
+        if self.get_or_create_memory_ledger_entry(&mut state).bytes >= bytes {
             return Ok(());
         }
 
         let Some(victims) = state.ledger.select_queries_to_preempt(self.id, bytes, Instant::now()) else {
             self.signal.signal_preemption(bytes);
             self.shared.preempt_query(&mut state, self.id);
-            return self.check_preempted();
+            return self.fail_if_preempted_for_memory();
         };
         victims.into_iter().for_each(|victim| self.shared.preempt_query(&mut state, victim));
-        self.set_held_bytes(&mut state, bytes);
+        self.set_reserved_memory_bytes(&mut state, bytes);
 
         // Only compute threads wait for preempted queries to free their memory. Async runtime
         // threads must not block, and only account for memory that is small or already allocated.
@@ -148,12 +149,12 @@ impl Account {
         if threads::is_compute_thread() {
             self.shared.purge_allocator_if_due(state);
         }
-        self.check_preempted()
+        self.fail_if_preempted_for_memory()
     }
 
     /// Reserves `bytes` for encoding the result, until the query ends. They do not count against
     /// the query's own limit.
-    pub(crate) fn reserve_for_encoding(&self, bytes: u64) -> Result<(), Failure> {
+    pub(crate) fn reserve_memory_for_result_encoding(&self, bytes: u64) -> Result<(), Failure> {
         self.encoding_bytes.fetch_add(bytes, Ordering::Relaxed);
         let needed = self.granted.load(Ordering::Relaxed) + bytes;
         if needed <= GRANT_BYTES { Ok(()) } else { self.acquire_memory(needed) }
@@ -161,25 +162,26 @@ impl Account {
 
     /// Records that the evaluation has ended and that its result takes `bytes`. Fails if the query
     /// has been preempted.
-    pub(crate) fn hold_result_memory(&self, bytes: u64) -> Result<(), Failure> {
+    pub(crate) fn reserve_memory_for_query_result(&self, bytes: u64) -> Result<(), Failure> {
         if bytes <= GRANT_BYTES && !self.is_in_ledger.load(Ordering::Relaxed) {
             return Ok(());
         }
         let mut state = self.shared.state.lock();
-        self.check_preempted()?;
-        self.ledger_entry(&mut state).phase = Phase::Delivering { since: Instant::now() };
-        self.set_held_bytes(&mut state, bytes);
+        self.fail_if_preempted_for_memory()?;
+        self.get_or_create_memory_ledger_entry(&mut state).phase =
+            Phase::Delivering { since: Instant::now() };
+        self.set_reserved_memory_bytes(&mut state, bytes);
         Ok(())
     }
 
     /// Sets whether the query is waiting for a slow region. Any other query of its tenant may
     /// preempt such a query, also after it has restarted.
-    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+    pub(crate) fn set_waiting_for_slow_region(&self, is_stalled: bool) {
         let before = self.arrival.load(Ordering::Relaxed);
         let arrival = if is_stalled { before | STALLED } else { before & !STALLED };
         if arrival != before {
             self.arrival.store(arrival, Ordering::Relaxed);
-            self.ledger_entry(&mut self.shared.state.lock()).arrival = arrival;
+            self.get_or_create_memory_ledger_entry(&mut self.shared.state.lock()).arrival = arrival;
         }
     }
 
@@ -200,40 +202,40 @@ impl Account {
     }
 
     /// Creates the memory account for the next attempt of a preempted query, queued for
-    /// [`Account::wait_for_restart`].
-    pub(crate) fn open_for_next_attempt(&self) -> Arc<Self> {
+    /// [`Account::wait_for_memory_to_restart_query`].
+    pub(crate) fn open_account_for_query_retry(&self) -> Arc<Self> {
         let arrival = self.arrival.load(Ordering::Relaxed);
         let next = Self::new(Arc::clone(&self.shared), self.tenant.clone(), self.is_rule, Some(arrival));
         let reached = self.signal.reached_bytes.load(Ordering::Relaxed);
         next.signal.reached_bytes.store(reached, Ordering::Relaxed);
-        next.ledger_entry(&mut self.shared.state.lock()).phase =
+        next.get_or_create_memory_ledger_entry(&mut self.shared.state.lock()).phase =
             Phase::Waiting { reached, since: Instant::now() };
         next
     }
 
     /// Waits until there is enough memory for the [next attempt](Account::open_for_next_attempt) of
     /// a preempted query to start.
-    pub(crate) async fn wait_for_restart(&self) {
+    pub(crate) async fn wait_for_memory_to_restart_query(&self) {
         loop {
             tokio::time::sleep(RESTART_POLL_INTERVAL).await;
-            if self.try_restart() {
+            if self.try_restart_preempted_query() {
                 return;
             }
         }
     }
 
-    pub(super) fn try_restart(&self) -> bool {
-        let mut state = self.shared.lock_and_update_capacity();
+    pub(super) fn try_restart_preempted_query(&self) -> bool {
+        let mut state = self.shared.lock_and_update_memory_capacity();
         let may_restart = state.ledger.may_restart(self.id, Instant::now());
         if may_restart {
-            self.ledger_entry(&mut state).phase = Phase::Restarted;
+            self.get_or_create_memory_ledger_entry(&mut state).phase = Phase::Restarted;
         }
         may_restart
     }
 }
 
 impl MemoryAccount for Account {
-    fn grow_to(&self, used: u64) -> Result<(), Failure> {
+    fn grow_memory_usage_to(&self, used: u64) -> Result<(), Failure> {
         let needed = used.saturating_add(self.encoding_bytes.load(Ordering::Relaxed));
         if needed <= GRANT_BYTES.max(self.granted.load(Ordering::Relaxed)) {
             Ok(())
@@ -242,20 +244,20 @@ impl MemoryAccount for Account {
         }
     }
 
-    fn shrink_to(&self, used: u64) {
+    fn shrink_memory_usage_to(&self, used: u64) {
         let needed = used.saturating_add(self.encoding_bytes.load(Ordering::Relaxed));
         if self.granted.load(Ordering::Relaxed) <= needed.saturating_add(MAX_UNUSED_BYTES) {
             return;
         }
         let mut state = self.shared.state.lock();
-        let holder = self.ledger_entry(&mut state);
+        let holder = self.get_or_create_memory_ledger_entry(&mut state);
         if !holder.is_sending_result() {
             let bytes = holder.bytes.min(needed.next_multiple_of(GRANT_BYTES));
-            self.set_held_bytes(&mut state, bytes);
+            self.set_reserved_memory_bytes(&mut state, bytes);
         }
     }
 
-    fn check_preempted(&self) -> Result<(), Failure> {
+    fn fail_if_preempted_for_memory(&self) -> Result<(), Failure> {
         if self.is_preempted() { Err(self.out_of_memory_error()) } else { Ok(()) }
     }
 }
@@ -277,7 +279,7 @@ impl Drop for Account {
 pub struct ResultMemory(Arc<Mutex<Option<Arc<Account>>>>);
 
 impl ResultMemory {
-    pub(crate) fn set_account(&self, account: Option<Arc<Account>>) {
+    pub(crate) fn set_query_memory_account(&self, account: Option<Arc<Account>>) {
         *self.0.lock() = account;
     }
 
@@ -287,14 +289,14 @@ impl ResultMemory {
     ///
     /// # Errors
     /// Fails if the result has already been preempted to free its memory.
-    pub fn hold_for_response(
+    pub fn transfer_result_memory_to_response(
         &self,
         encoded_bytes: Option<u64>,
         buffer_bytes: u64,
     ) -> Result<Option<HeldResult>, QueryError> {
         let Some(account) = self.0.lock().take() else { return Ok(None) };
         let bytes = encoded_bytes.unwrap_or_else(|| account.granted.load(Ordering::Relaxed));
-        account.hold_result_memory(bytes + buffer_bytes)?;
+        account.reserve_memory_for_query_result(bytes + buffer_bytes)?;
         Ok(Some(HeldResult(account)))
     }
 }

@@ -71,21 +71,21 @@ impl Holder {
 
     /// Returns the group among which memory is shared fairly: the rule queries or the ad-hoc
     /// queries of one tenant.
-    fn fairness_group(&self) -> (bool, &TenantId) {
+    fn memory_fair_share_key(&self) -> (bool, &TenantId) {
         (self.is_rule, &self.tenant)
     }
 }
 
 type Entry<'l> = (u64, &'l Holder);
 
-fn total_bytes<'l>(entries: impl IntoIterator<Item = &'l Entry<'l>>) -> u64 {
+fn sum_query_memory_bytes<'l>(entries: impl IntoIterator<Item = &'l Entry<'l>>) -> u64 {
     entries.into_iter().map(|(_, holder)| holder.bytes).sum()
 }
 
-fn bytes_by_fairness_group<'l>(entries: &[Entry<'l>]) -> HashMap<(bool, &'l TenantId), u64> {
+fn memory_by_fair_share_key<'l>(entries: &[Entry<'l>]) -> HashMap<(bool, &'l TenantId), u64> {
     let mut held = HashMap::new();
     for (_, holder) in entries {
-        *held.entry(holder.fairness_group()).or_default() += holder.bytes;
+        *held.entry(holder.memory_fair_share_key()).or_default() += holder.bytes;
     }
     held
 }
@@ -111,7 +111,7 @@ impl Ledger {
     }
 
     /// Returns the bytes held by all queries, including memory that is about to be freed.
-    pub(super) fn held_bytes(&self) -> u64 {
+    pub(super) fn total_query_memory_bytes(&self) -> u64 {
         self.holders.values().map(|holder| holder.bytes).sum()
     }
 
@@ -134,13 +134,15 @@ impl Ledger {
         let mut victims = Vec::new();
 
         while !self.fits_in_capacity(requester, bytes, &others) {
-            let held = bytes_by_fairness_group(&others);
-            let requester_share = held.get(&requester.fairness_group()).unwrap_or(&0) + bytes;
+            let held = memory_by_fair_share_key(&others);
+            let requester_share = held.get(&requester.memory_fair_share_key()).unwrap_or(&0) + bytes;
             let may_take = |other: &Holder| match other.phase {
                 _ if requester.is_rule != other.is_rule => requester.is_rule,
                 // A finished rule query is not preempted, because its result is being stored.
                 Phase::Delivering { .. } if other.is_rule => false,
-                _ if other.tenant != requester.tenant => held[&other.fairness_group()] > requester_share,
+                _ if other.tenant != requester.tenant => {
+                    held[&other.memory_fair_share_key()] > requester_share
+                }
                 Phase::Delivering { since } => now - since >= SLOW_RESPONSE,
                 _ => other.arrival > requester.arrival,
             };
@@ -151,14 +153,15 @@ impl Ledger {
     }
 
     fn fits_in_capacity(&self, requester: &Holder, bytes: u64, others: &[Entry<'_>]) -> bool {
-        let total = bytes + total_bytes(others);
+        let total = bytes + sum_query_memory_bytes(others);
         if requester.is_rule {
-            // Rules alone may use the whole budget, because the capacity may still be lowered by
-            // memory that ad-hoc queries have just freed.
+            // If only rule queries hold memory, they may use the whole budget: the current capacity
+            // may still count memory that ad-hoc queries have just freed as unavailable.
             let has_only_rules = others.iter().all(|(_, other)| other.is_rule);
             return total <= if has_only_rules { self.budget } else { self.capacity };
         }
-        let large = bytes + total_bytes(others.iter().filter(|(_, other)| self.is_large_query(other.bytes)));
+        let large = bytes
+            + sum_query_memory_bytes(others.iter().filter(|(_, other)| self.is_large_query(other.bytes)));
         total <= self.capacity
             && (!self.is_large_query(bytes) || large <= large_query_capacity(self.capacity))
     }
@@ -170,12 +173,12 @@ impl Ledger {
         entries: &[Entry<'_>],
         is_eligible: impl Fn(&Holder) -> bool,
     ) -> Option<usize> {
-        let held = bytes_by_fairness_group(entries);
+        let held = memory_by_fair_share_key(entries);
         (0..entries.len()).filter(|index| is_eligible(entries[*index].1)).max_by_key(|index| {
             let holder = entries[*index].1;
             (
                 !holder.is_rule,
-                held[&holder.fairness_group()],
+                held[&holder.memory_fair_share_key()],
                 self.is_large_query(holder.bytes),
                 !holder.is_sending_result(),
                 holder.arrival,
@@ -184,11 +187,11 @@ impl Ledger {
     }
 
     /// Selects the ad-hoc queries to preempt because the memory available to queries has shrunk.
-    pub(super) fn select_victims_over_capacity(&self) -> Vec<u64> {
+    pub(super) fn select_queries_over_memory_capacity(&self) -> Vec<u64> {
         let mut holders = self.unpreempted_queries().collect::<Vec<_>>();
         let mut victims = Vec::new();
         while self.capacity < self.budget
-            && total_bytes(&holders) > self.capacity
+            && sum_query_memory_bytes(&holders) > self.capacity
             && let Some(index) = self.next_query_to_preempt(&holders, |holder| !holder.is_rule)
         {
             victims.push(holders.swap_remove(index).0);
@@ -203,7 +206,7 @@ impl Ledger {
             Phase::Preempted { since } if holder.bytes > 0 => Some(since + STOP_TIMEOUT),
             _ => None,
         });
-        deadlines.max().filter(|_| self.held_bytes() + extra_bytes > self.capacity)
+        deadlines.max().filter(|_| self.total_query_memory_bytes() + extra_bytes > self.capacity)
     }
 
     /// Whether the preempted query `id` can get the memory that it needs to restart, and no other
@@ -213,8 +216,11 @@ impl Ledger {
         else {
             return false;
         };
-        let group =
-            || self.holders.iter().filter(|(_, other)| other.fairness_group() == requester.fairness_group());
+        let group = || {
+            self.holders
+                .iter()
+                .filter(|(_, other)| other.memory_fair_share_key() == requester.memory_fair_share_key())
+        };
         let order = |reached: u64, holder: &Holder| (self.is_large_query(reached), holder.arrival);
         let is_ahead = |other: &Holder| matches!(other.phase, Phase::Waiting { reached: theirs, .. } if order(theirs, other) < order(*reached, requester));
 
@@ -228,8 +234,8 @@ impl Ledger {
             return false;
         };
         let wanted = if now - since < MARGIN_WAIT { reached + reached / 4 } else { reached };
-        // Cap the request at the current capacity, which may still be lowered by memory that the
-        // query has just freed.
+        // Cap the required memory at the current capacity for large queries, which may still count
+        // memory that this query has just freed as unavailable.
         let bytes = wanted.min(large_query_capacity(self.capacity));
         self.memory_release_deadline(bytes).is_none()
             && self.select_queries_to_preempt(id, bytes, now).is_some()

@@ -93,7 +93,7 @@ impl ActiveQueryFile {
         Ok((Self { file, free_slots: Mutex::new((0..slots).rev().collect()) }, unfinished))
     }
 
-    fn write_slot(&self, slot: usize, text: &[u8]) {
+    fn write_active_query_file_slot(&self, slot: usize, text: &[u8]) {
         let mut bytes = [0; SLOT_BYTES];
         let length = text.len().min(SLOT_BYTES);
         bytes[..length].copy_from_slice(&text[..length]);
@@ -207,8 +207,9 @@ pub(crate) struct ActiveQueryGuard {
 }
 
 impl ActiveQueryGuard {
-    /// Replaces the query's resource budget with that of its next attempt, after a restart.
-    pub(crate) fn replace_budget(&mut self, budget: Arc<QueryBudget>) {
+    /// Replaces the query's resource budget with the budget of its next attempt, when the query is
+    /// restarted.
+    pub(crate) fn replace_query_resource_budget(&mut self, budget: Arc<QueryBudget>) {
         if let Some(entry) = self.table.entries.lock().get_mut(&self.id) {
             entry.budget = Arc::clone(&budget);
         }
@@ -226,7 +227,7 @@ impl ActiveQueryGuard {
         entry.slot = Some(slot);
         let text = encode_active_query_entry(&entry.text, &entry.tenant, entry.started_ms);
         drop(entries);
-        file.write_slot(slot, &text);
+        file.write_active_query_file_slot(slot, &text);
     }
 }
 
@@ -235,7 +236,7 @@ impl Drop for ActiveQueryGuard {
         self.budget.cancel();
         let entry = self.table.entries.lock().remove(&self.id);
         if let (Some(file), Some(slot)) = (&self.table.file, entry.and_then(|entry| entry.slot)) {
-            file.write_slot(slot, &[]);
+            file.write_active_query_file_slot(slot, &[]);
             file.free_slots.lock().push(slot);
         }
     }
@@ -255,9 +256,9 @@ mod tests {
         assert_eq!((listed.len(), listed[0].text.as_str(), listed[0].started_ms), (1, "up", 5));
 
         assert!(!table.cancel_query(listed[0].id + 1));
-        assert!(budget.check_may_continue().is_ok());
+        assert!(budget.check_cancellation_and_limits().is_ok());
         assert!(table.cancel_query(listed[0].id));
-        assert!(budget.check_may_continue().is_err());
+        assert!(budget.check_cancellation_and_limits().is_err());
 
         drop(guard);
         assert!(table.list_queries().is_empty());

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_quota_is_no_limit() {
+    fn malformed_cpu_quota_means_no_limit() {
         assert_eq!(["", "5", "0 100", "5 0", "x y"].map(CpuLimit::parse), [None; 5]);
     }
 }

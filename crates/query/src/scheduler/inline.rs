@@ -14,11 +14,11 @@ const MAX_HEIGHT: usize = 4;
 
 /// Whether `expr` may be tried on an async runtime thread: its cost is proportional to the data
 /// that it reads, and its evaluation can be restarted.
-pub(crate) fn may_run_inline(expr: &Expr, context: &EvalContext) -> bool {
-    context.step_counts.is_none() && is_simple_expr(expr, MAX_HEIGHT)
+pub(crate) fn may_run_on_async_runtime(expr: &Expr, context: &EvalContext) -> bool {
+    context.step_counts.is_none() && is_cheap_to_evaluate(expr, MAX_HEIGHT)
 }
 
-fn is_simple_expr(expr: &Expr, height: usize) -> bool {
+fn is_cheap_to_evaluate(expr: &Expr, height: usize) -> bool {
     match &expr.kind {
         ExprKind::Number { .. } => true,
         ExprKind::Selector(selector) => {
@@ -27,7 +27,7 @@ fn is_simple_expr(expr: &Expr, height: usize) -> bool {
         // `count_values` can produce a column for each sample.
         ExprKind::Aggregate(aggregate) if aggregate.op == AggregateOp::CountValues => false,
         ExprKind::Aggregate(_) | ExprKind::Binary(_) | ExprKind::Unary(..) | ExprKind::Paren(_) => {
-            height > 1 && expr.children().into_iter().all(|child| is_simple_expr(child, height - 1))
+            height > 1 && expr.children().into_iter().all(|child| is_cheap_to_evaluate(child, height - 1))
         }
         _ => false,
     }
@@ -40,7 +40,7 @@ mod tests {
     #[test]
     fn only_short_expressions_over_instant_selectors_are_simple() {
         let is_simple = |text| {
-            is_simple_expr(&promql::parse(text, &promql::ParseOptions::default()).unwrap(), MAX_HEIGHT)
+            is_cheap_to_evaluate(&promql::parse(text, &promql::ParseOptions::default()).unwrap(), MAX_HEIGHT)
         };
         assert_eq!(["up", "up == 0", "sum(a) / sum(-b)"].map(is_simple), [true; 3]);
         assert_eq!(["up[1d]", "up[1d:1s]", "1 + abs(up)", "a + b + c + d + e"].map(is_simple), [false; 4]);

@@ -59,7 +59,7 @@ impl PermitPool {
         }
 
         let request = self.semaphore.request_permit(tenant);
-        let Some((tenant_queued, total_queued)) = request.queue_lengths() else {
+        let Some((tenant_queued, total_queued)) = request.tenant_and_total_waiter_counts() else {
             return Ok(Permit { _permit: request, wait_time: Duration::ZERO });
         };
         // Even if other tenants have filled the queue, this tenant may use a tenth of its capacity.
@@ -86,7 +86,7 @@ impl PermitPool {
         budget: &Arc<QueryBudget>,
         work: impl FnOnce() -> Result<T, QueryError> + Send + 'static,
     ) -> Result<T, QueryError> {
-        let task = threads::spawn_with_priority(self.priority, move || {
+        let task = threads::spawn_compute_task_with_priority(self.priority, move || {
             let _permit = permit;
             work()
         });
@@ -110,7 +110,7 @@ impl PermitPool {
         budget: &QueryBudget,
         work: impl FnOnce() -> Result<T, QueryError>,
     ) -> Option<Result<T, QueryError>> {
-        budget.try_inline(super::inline::MAX_INLINE_SAMPLES, || {
+        budget.try_run_on_shared_thread(super::inline::MAX_INLINE_SAMPLES, || {
             catch_unwind(AssertUnwindSafe(work))
                 .unwrap_or_else(|payload| Err(self.report_panic(payload.as_ref())))
         })
@@ -133,7 +133,7 @@ mod tests {
 
     static TENANT: std::sync::LazyLock<TenantId> = std::sync::LazyLock::new(TenantId::anonymous);
 
-    fn make_pool(permits: usize, waiting: usize) -> PermitPool {
+    fn new_permit_pool(permits: usize, waiting: usize) -> PermitPool {
         PermitPool::new(permits, waiting, Priority::Low, Metrics::register(&mut Registry::default(), permits))
     }
 
@@ -143,7 +143,7 @@ mod tests {
 
     #[tokio::test]
     async fn full_queue_rejects_and_waiter_times_out() {
-        let pool = make_pool(1, 1);
+        let pool = new_permit_pool(1, 1);
         let held = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
         let now = Instant::now();
         let (first, second) = tokio::join!(
@@ -158,7 +158,7 @@ mod tests {
 
     #[tokio::test]
     async fn panic_is_an_internal_error_and_releases_the_permit() {
-        let pool = make_pool(1, 0);
+        let pool = new_permit_pool(1, 0);
         let budget = QueryBudget::unlimited();
         let permit = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
         let result: Result<(), _> =
@@ -171,14 +171,14 @@ mod tests {
 
     #[tokio::test]
     async fn deadline_frees_the_caller_but_holds_the_permit_until_work_ends() {
-        let pool = make_pool(1, 0);
+        let pool = new_permit_pool(1, 0);
         let budget = QueryBudget::unlimited();
         let permit = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let inner = Arc::clone(&budget);
         let work = move || {
             ended.recv().ok();
-            inner.check_may_continue().map_err(QueryError::from)
+            inner.check_cancellation_and_limits().map_err(QueryError::from)
         };
 
         let result = pool
@@ -201,7 +201,7 @@ mod tests {
 
     #[tokio::test]
     async fn tenant_that_fills_pool_and_queue_does_not_block_other_tenants() {
-        let pool = make_pool(1, 10);
+        let pool = new_permit_pool(1, 10);
         let other = TenantId::new("other").unwrap();
         let _busy: Vec<_> = (0..11).map(|_| pool.semaphore.request_permit(&TENANT)).collect();
         assert!(matches!(

@@ -1,5 +1,5 @@
-//! Permits for raw reads over regions. Such a read blocks its thread while it waits for a region, so it shares permits only
-//! with reads of the same regions.
+//! Concurrency permits for reads of raw series from several regions. Such a read blocks its thread
+//! while it waits for a region, so it shares permits only with reads of the same regions.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,7 +17,11 @@ pub(crate) struct RegionReadPools(Mutex<HashMap<PoolKey, Weak<PermitPool>>>);
 type PoolKey = (Vec<ShardId>, Priority);
 
 impl RegionReadPools {
-    pub(crate) fn get_or_create(&self, key: PoolKey, create: impl FnOnce() -> PermitPool) -> Arc<PermitPool> {
+    pub(crate) fn get_or_create_permit_pool(
+        &self,
+        key: PoolKey,
+        create: impl FnOnce() -> PermitPool,
+    ) -> Arc<PermitPool> {
         let mut pools = self.0.lock();
         if let Some(pool) = pools.get(&key).and_then(Weak::upgrade) {
             return pool;

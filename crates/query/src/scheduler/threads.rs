@@ -62,10 +62,10 @@ fn build_thread_pool(name: &str, on_start: fn()) -> std::io::Result<Runtime> {
 
 /// Runs `work` on a low-priority compute thread, with access to the caller's async runtime.
 pub fn spawn_compute_task<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    spawn_with_priority(Priority::Low, work)
+    spawn_compute_task_with_priority(Priority::Low, work)
 }
 
-pub(crate) fn spawn_with_priority<T: Send + 'static>(
+pub(crate) fn spawn_compute_task_with_priority<T: Send + 'static>(
     priority: Priority,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
@@ -78,12 +78,12 @@ pub(crate) fn spawn_with_priority<T: Send + 'static>(
 
     pool.spawn_blocking(move || {
         let _runtime_guard = caller.enter();
-        let _computing = ComputeGuard::enter_compute_thread();
+        let _computing = ComputeGuard::mark_current_thread_as_compute_thread();
         work()
     })
 }
 
-/// Starts encoding a few pieces of a response on a query thread, with at most two such tasks per
+/// Starts encoding a small portion of a response on a query thread, with at most two such tasks per
 /// core. `work` must be short, since all large responses wait for it.
 pub async fn spawn_encoding_task<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
@@ -99,7 +99,7 @@ pub async fn spawn_encoding_task<T: Send + 'static>(
 
 /// Yields the core if the thread's time slice is over. Work that does not check a `QueryBudget`
 /// must call this at least every 0.1 ms. Does nothing outside compute threads.
-pub fn yield_if_slice_expired() {
+pub fn yield_if_time_slice_expired() {
     count_series_and_yield_if_due(SERIES_PER_CLOCK_CHECK);
 }
 
@@ -107,7 +107,7 @@ pub fn yield_if_slice_expired() {
 struct ComputeGuard;
 
 impl ComputeGuard {
-    fn enter_compute_thread() -> Self {
+    fn mark_current_thread_as_compute_thread() -> Self {
         begin_time_slice(Duration::ZERO);
         Self
     }
@@ -134,8 +134,8 @@ thread_local! {
 }
 
 /// Creates a query budget whose checks make compute threads yield at the end of their time slice.
-pub(crate) fn cooperative_budget(limits: QueryLimits, account: Arc<Account>) -> Arc<QueryBudget> {
-    QueryBudget::new_cooperative(limits, Some(account), count_series_and_yield_if_due)
+pub(crate) fn new_cpu_yielding_query_budget(limits: QueryLimits, account: Arc<Account>) -> Arc<QueryBudget> {
+    QueryBudget::new_with_yield_hook(limits, Some(account), count_series_and_yield_if_due)
 }
 
 /// Whether the caller runs on a compute thread, and so may block.
@@ -154,19 +154,19 @@ fn count_series_and_yield_if_due(series: usize) {
     if SLICE_END.get().is_some_and(|end| end <= now) {
         std::thread::yield_now();
         let waited = now.elapsed();
-        throttle::wait_for_cpu_quota(next_slice_length(waited));
+        throttle::wait_for_cpu_quota(next_time_slice_length(waited));
         begin_time_slice(waited);
     }
 }
 
 /// Returns the length of the thread's next time slice. It grows with the time that the thread
 /// `waited` for the core, so that processes that never yield do not starve queries.
-fn next_slice_length(waited: Duration) -> Duration {
+fn next_time_slice_length(waited: Duration) -> Duration {
     TIME_SLICE.max(waited / 8)
 }
 
 fn begin_time_slice(waited: Duration) {
-    SLICE_END.set(Some(Instant::now() + next_slice_length(waited)));
+    SLICE_END.set(Some(Instant::now() + next_time_slice_length(waited)));
 }
 
 static CORES: LazyLock<usize> =
@@ -239,7 +239,7 @@ fn for_each_on_free_cores<T: Sync>(
             tracing::debug!(%error, "failed to move a helper thread to another CPU");
         }
         let _runtime_guard = runtime.as_ref().map(Handle::enter);
-        let _computing = ComputeGuard::enter_compute_thread();
+        let _computing = ComputeGuard::mark_current_thread_as_compute_thread();
         while free_cores.load(Ordering::Relaxed) >= 0 && process_next(&|| ()) {}
     };
 
@@ -301,20 +301,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_compute_threads_yield_when_their_slice_is_over() {
+    async fn only_compute_threads_yield_when_their_time_slice_is_over() {
         let remaining = || {
-            QueryBudget::new_cooperative(
+            QueryBudget::new_with_yield_hook(
                 QueryLimits::from_memory_limit(0),
                 None,
                 count_series_and_yield_if_due,
             )
-            .check_after_series(SERIES_PER_CLOCK_CHECK)
+            .check_cancellation_and_limits_after_series(SERIES_PER_CLOCK_CHECK)
             .unwrap();
             SLICE_END.get().map(|end| end - Instant::now())
         };
         assert_eq!(remaining(), None);
 
-        let computing = ComputeGuard::enter_compute_thread();
+        let computing = ComputeGuard::mark_current_thread_as_compute_thread();
         begin_time_slice(Duration::from_millis(80));
         assert_eq!(remaining(), Some(Duration::from_millis(10)));
         tokio::time::advance(Duration::from_millis(10)).await;

@@ -69,14 +69,15 @@ pub(crate) fn wait_for_cpu_quota(slice: Duration) {
                 }
                 None => tracing::info!("the process no longer has a CPU limit"),
             }
-            *bucket = limit.map(|limit| TokenBucket::new_full(limit, origin.elapsed(), process_cpu_time()));
+            *bucket = limit
+                .map(|limit| TokenBucket::new_with_full_tokens(limit, origin.elapsed(), process_cpu_time()));
         }
     }
 
     let Some(bucket) = bucket else {
         return unlimited_until_ms.store(reread_at.as_millis().try_into().unwrap_or(0), Ordering::Relaxed);
     };
-    while let Some(wait) = bucket.delay_before_slice(slice, origin.elapsed(), process_cpu_time()) {
+    while let Some(wait) = bucket.delay_before_cpu_slice(slice, origin.elapsed(), process_cpu_time()) {
         std::thread::sleep(wait);
         waited.inc_by(wait.as_secs_f64());
     }
@@ -103,7 +104,7 @@ struct TokenBucket {
 }
 
 impl TokenBucket {
-    fn new_full(limit: CpuLimit, now: Duration, cpu: Duration) -> Self {
+    fn new_with_full_tokens(limit: CpuLimit, now: Duration, cpu: Duration) -> Self {
         Self {
             limit,
             tokens: f64::INFINITY,
@@ -115,7 +116,7 @@ impl TokenBucket {
 
     /// Returns how long a throttled thread must wait before trying again, or `None` if it may
     /// compute for `slice` now.
-    fn delay_before_slice(&mut self, slice: Duration, now: Duration, cpu: Duration) -> Option<Duration> {
+    fn delay_before_cpu_slice(&mut self, slice: Duration, now: Duration, cpu: Duration) -> Option<Duration> {
         let CpuLimit { cores, period } = self.limit;
         let (then, cpu_then) = std::mem::replace(&mut self.last_update, (now, cpu));
         let gained = now.saturating_sub(then).as_secs_f64() * TARGET_CPU_SHARE * cores;
@@ -150,9 +151,12 @@ mod tests {
     /// Simulates `threads` queries that begin after a quiet second, under a limit of `cores` of
     /// which other work uses the share `others`. Returns the share that the queries get in ten
     /// periods, and the peak share of the process within any one period.
-    fn simulate_cpu_shares(cores: f64, threads: usize, others: f64) -> (f64, f64) {
-        let mut bucket =
-            TokenBucket::new_full(CpuLimit { cores, period: PERIOD }, Duration::ZERO, Duration::ZERO);
+    fn simulate_query_cpu_throttling(cores: f64, threads: usize, others: f64) -> (f64, f64) {
+        let mut bucket = TokenBucket::new_with_full_tokens(
+            CpuLimit { cores, period: PERIOD },
+            Duration::ZERO,
+            Duration::ZERO,
+        );
         let mut now = Duration::from_secs(1);
         let mut cpu = Duration::from_secs_f64(others * cores);
         let mut asleep_until = now;
@@ -162,7 +166,7 @@ mod tests {
         for _ in 0..10 * SLICES_PER_PERIOD {
             let mut begun = 0;
             for _ in 0..threads {
-                match (asleep_until <= now).then(|| bucket.delay_before_slice(SLICE, now, cpu)) {
+                match (asleep_until <= now).then(|| bucket.delay_before_cpu_slice(SLICE, now, cpu)) {
                     Some(None) => begun += 1,
                     Some(Some(wait)) => asleep_until = now + wait,
                     None => {}
@@ -182,7 +186,7 @@ mod tests {
     #[test]
     fn queries_get_the_spare_cpu_and_never_exhaust_the_quota() {
         for (cores, threads, others) in [(0.5, 1, 0.0), (1.0, 20, 0.3), (4.0, 20, 0.0), (1.5, 4, 0.6)] {
-            let (queries, peak) = simulate_cpu_shares(cores, threads, others);
+            let (queries, peak) = simulate_query_cpu_throttling(cores, threads, others);
             assert!(
                 (queries + others - TARGET_CPU_SHARE).abs() < 0.02 && peak < 1.0,
                 "{cores}: {queries} {peak}"
@@ -193,13 +197,13 @@ mod tests {
     #[test]
     fn queries_get_minimum_cpu_share_when_other_work_saturates_the_limit() {
         for threads in [1, 20] {
-            let (queries, _) = simulate_cpu_shares(1.0, threads, 1.0);
+            let (queries, _) = simulate_query_cpu_throttling(1.0, threads, 1.0);
             assert!((queries - MIN_QUERY_CPU_SHARE).abs() < 0.02, "{threads}: {queries}");
         }
     }
 
     #[test]
     fn query_below_the_cpu_limit_is_never_throttled() {
-        assert!((simulate_cpu_shares(2.0, 1, 0.25).0 - 0.5).abs() < 1e-9);
+        assert!((simulate_query_cpu_throttling(2.0, 1, 0.25).0 - 0.5).abs() < 1e-9);
     }
 }

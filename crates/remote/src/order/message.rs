@@ -15,7 +15,8 @@ pub(crate) struct StatusRequest {
     pub(super) session: u64,
     /// The requester already has the records up to and including this position.
     pub(super) after: Position,
-    /// Whether the requester is blocked by samples that the responding node has not yet sent.
+    /// Whether the requesting node's remote write queue is blocked by samples that the responding
+    /// node has not yet sent.
     pub(super) is_urgent: bool,
     pub(crate) endpoint: String,
 }

@@ -35,7 +35,8 @@ pub(super) enum Response {
 pub(super) struct Peer {
     pub(super) name: String,
     pub(super) window: Window,
-    /// The peer's last status response, without its records, which are kept in `window`.
+    /// The peer's last report on its remote write queue, without the queued records, which are kept
+    /// in `window`.
     pub(super) status: Status,
     pub(super) is_down: bool,
     /// Whether this node has stopped waiting for the peer, until the peer comes back or makes
@@ -43,19 +44,20 @@ pub(super) struct Peer {
     pub(super) is_skipped: bool,
     /// Whether the peer has older samples of a series that this node is about to send.
     pub(super) is_awaited: bool,
-    /// The time since which the peer has blocked this node without making progress, although the
-    /// endpoint is up.
+    /// The time since which the peer has held up this node's remote write without making progress,
+    /// although the remote write endpoint is up.
     pub(super) stuck_since: Option<Instant>,
     unsupported_since: Option<Instant>,
     reconnecting: JoinSet<()>,
 }
 
 impl Peer {
-    /// Whether `record`, which is queued on another node, must wait for this peer before it is
-    /// sent.
-    pub(super) fn blocks_record(&self, record: &RecordSummary) -> bool {
-        let is_unknown = self.is_down || self.status.has_more && !self.window.covers_receive_time(record);
-        !self.is_skipped && (is_unknown || self.window.has_older_sample(record))
+    /// Whether the remote write `record`, which is queued on a node other than this peer, must wait
+    /// until this peer has sent any older samples of its series.
+    pub(super) fn must_record_wait_for_peer(&self, record: &RecordSummary) -> bool {
+        let is_unknown =
+            self.is_down || self.status.has_more && !self.window.extends_to_receive_time_of(record);
+        !self.is_skipped && (is_unknown || self.window.has_older_unconfirmed_sample(record))
     }
 
     /// Returns a future that requests the peer's status, or `None` while the peer is being retried
@@ -77,7 +79,12 @@ impl Peer {
         let peers = Arc::clone(peers);
         self.reconnecting.is_empty().then_some(async move {
             let started_at = Instant::now();
-            let response = match timeout(STATUS_TIMEOUT, peers.request_status(node, request.encode())).await {
+            let response = match timeout(
+                STATUS_TIMEOUT,
+                peers.request_peer_queue_status(node, request.encode()),
+            )
+            .await
+            {
                 Ok(Ok(Some(bytes))) => Status::decode(&bytes).map_or(Response::Unsupported, Response::Status),
                 Ok(Ok(None)) => Response::Unsupported,
                 Ok(Err(_)) | Err(_) => {
@@ -88,7 +95,12 @@ impl Peer {
         })
     }
 
-    pub(super) fn apply_status_response(&mut self, response: Response, peers: &Arc<dyn Peers>, node: NodeId) {
+    pub(super) fn update_peer_from_status_response(
+        &mut self,
+        response: Response,
+        peers: &Arc<dyn Peers>,
+        node: NodeId,
+    ) {
         let since = self.unsupported_since.take().unwrap_or_else(Instant::now);
         self.unsupported_since = matches!(response, Response::Unsupported).then_some(since);
 
@@ -99,7 +111,11 @@ impl Peer {
             Response::Failed { is_slow: true } => {
                 let peers = Arc::clone(peers);
                 self.reconnecting.spawn(async move {
-                    while peers.request_status(node, StatusRequest::default().encode()).await.is_err() {
+                    while peers
+                        .request_peer_queue_status(node, StatusRequest::default().encode())
+                        .await
+                        .is_err()
+                    {
                         sleep(RECONNECT_INTERVAL).await;
                     }
                 });
@@ -115,7 +131,7 @@ impl Peer {
             (self.is_skipped, self.stuck_since) = (false, None);
         }
 
-        self.window.remove_records_before(status.confirmed);
+        self.window.remove_queue_records_before(status.confirmed);
         std::mem::take(&mut status.records).into_iter().for_each(|record| self.window.push(record));
         self.status = status;
     }

@@ -1,5 +1,5 @@
-//! The queue records of this node that one endpoint has not yet confirmed. Other nodes request them
-//! to keep samples in order.
+//! The records in this node's remote write queue that one endpoint has not yet confirmed. Other
+//! nodes request them to keep samples in order.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -16,19 +16,21 @@ use crate::cursor::Progress;
 use crate::journal::QueueEnd;
 use crate::segment::Position;
 
-/// How long samples are sent without waiting for a batch to fill, after a flush or a blocked node
-/// has asked for them.
+/// How long remote write sends samples without waiting for a batch to fill, after a flush or a node
+/// that waits for these samples has requested it.
 const URGENT_MODE_DURATION: Duration = Duration::from_secs(1);
 /// Samples count as a backlog once they have waited this much longer than `batch_send_deadline`.
 const BACKLOG_GRACE: Duration = Duration::from_secs(5);
-/// No further record is added to a status response once it has this many series keys.
+/// The number of series keys at which no further queue record is added to the status response for
+/// another node.
 const MAX_RESPONSE_KEYS: usize = 200_000;
 
 /// The part of the remote write queue that one endpoint has not yet confirmed.
 pub(crate) struct UnconfirmedRecords {
     pub(crate) progress: Arc<Progress>,
     pub(crate) end: watch::Receiver<QueueEnd>,
-    /// Notifies the queue that a flush or another node is waiting for it.
+    /// Notifies the remote write queue that a flush or another node is waiting for its samples to
+    /// be sent.
     pub(crate) urgency_signal: Notify,
     session: u64,
     clock: Arc<dyn Clock>,
@@ -79,14 +81,14 @@ impl UnconfirmedRecords {
     /// Marks the records before `cursor` as confirmed, so that other nodes no longer wait for them.
     /// The cursor must be on disk first; otherwise a restart would resend older samples after newer
     /// ones from other nodes.
-    pub(crate) fn confirm_records_before(&self, cursor: Position) {
+    pub(crate) fn confirm_queue_records_before(&self, cursor: Position) {
         let mut state = self.state.lock();
-        state.window.remove_records_before(cursor);
+        state.window.remove_queue_records_before(cursor);
         state.confirmed_up_to = cursor;
     }
 
-    /// Records whether an attempt to send a request got a response, and whether that response was
-    /// final.
+    /// Records whether a remote write request got a response, and whether that response was final,
+    /// so that no retry follows.
     pub(crate) fn record_send_attempt(&self, has_response: bool, is_final: bool) {
         let mut state = self.state.lock();
         state.cannot_connect = !has_response;
@@ -95,7 +97,7 @@ impl UnconfirmedRecords {
         }
     }
 
-    /// Makes the queue send and confirm samples without delay for a short time.
+    /// Makes the remote write queue send and confirm samples without delay for a short time.
     pub(crate) fn suspend_batching(&self) {
         self.state.lock().urgent_until = Some(Instant::now() + URGENT_MODE_DURATION);
         self.urgency_signal.notify_one();
@@ -114,14 +116,14 @@ impl UnconfirmedRecords {
 
     /// Calls `read` with the window of unconfirmed records, and with whether the queue has more
     /// records after that window.
-    pub(super) fn with_unconfirmed_window<T>(&self, read: impl FnOnce(&Window, bool) -> T) -> T {
+    pub(super) fn with_unconfirmed_records_locked<T>(&self, read: impl FnOnce(&Window, bool) -> T) -> T {
         let end = self.end.borrow().position;
         let state = self.state.lock();
         read(&state.window, state.scanned_up_to < end)
     }
 
     /// Builds the response to another node's status request.
-    pub(crate) fn build_status_response(&self, request: &StatusRequest) -> Status {
+    pub(crate) fn build_queue_status_response(&self, request: &StatusRequest) -> Status {
         if request.is_urgent {
             self.suspend_batching();
         }

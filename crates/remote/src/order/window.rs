@@ -20,11 +20,13 @@ pub(crate) struct RecordSummary {
     pub(crate) keys: Vec<(u64, i64)>,
 }
 
-/// Consecutive records of a queue, starting at the first one that the endpoint has not confirmed.
+/// Consecutive records of a remote write queue, starting at the first one that the remote write
+/// endpoint has not confirmed.
 #[derive(Debug, Default)]
 pub(super) struct Window {
     pub(super) records: VecDeque<Arc<RecordSummary>>,
-    /// The unconfirmed timestamps of each series hash or scrape target, in queue order.
+    /// The sample timestamps that the remote write endpoint has not confirmed, by series hash or
+    /// scrape target, in queue order.
     timestamps_by_key: HashMap<u64, VecDeque<i64>>,
 }
 
@@ -36,8 +38,8 @@ impl Window {
         self.records.push_back(record);
     }
 
-    /// Removes the records before `cursor`.
-    pub(super) fn remove_records_before(&mut self, cursor: Position) {
+    /// Removes the remote write queue records whose position is before `cursor`.
+    pub(super) fn remove_queue_records_before(&mut self, cursor: Position) {
         while let Some(record) = self.records.pop_front_if(|record| record.position < cursor) {
             for (key, _) in &record.keys {
                 if let Entry::Occupied(mut entry) = self.timestamps_by_key.entry(*key) {
@@ -51,14 +53,14 @@ impl Window {
     }
 
     /// Whether these unconfirmed records include an older sample of one of the series in `record`.
-    pub(super) fn has_older_sample(&self, record: &RecordSummary) -> bool {
+    pub(super) fn has_older_unconfirmed_sample(&self, record: &RecordSummary) -> bool {
         let first = |key| self.timestamps_by_key.get(key).and_then(VecDeque::front);
         record.keys.iter().any(|(key, timestamp)| first(key).is_some_and(|first| first < timestamp))
     }
 
     /// Whether this window of unconfirmed records extends to the time at which `record` was
     /// received, so that no earlier record is missing from it.
-    pub(super) fn covers_receive_time(&self, record: &RecordSummary) -> bool {
+    pub(super) fn extends_to_receive_time_of(&self, record: &RecordSummary) -> bool {
         // Check both the first and the last record, because a clock can be set back.
         self.records
             .front()

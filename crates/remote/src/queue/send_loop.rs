@@ -32,9 +32,9 @@ const READ_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl Queue {
     /// Sends records until the queue is stopped, and drains for a few seconds more.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run_send_loop(mut self) {
         let done = CancellationToken::new();
-        let checkpoints = checkpoint::run_checkpoint_loop(
+        let checkpoints = checkpoint::persist_remote_write_cursor_periodically(
             self.dir.clone(),
             Arc::clone(&self.sender),
             self.start_mark,
@@ -43,7 +43,7 @@ impl Queue {
         let send = async {
             if self.send_until_stopped().await.is_ok() {
                 // A timeout is ignored: records that cannot be sent before shutdown stay on disk.
-                let _ = self.drain_after_stop().await;
+                let _ = self.drain_queue_on_shutdown().await;
             }
             self.close_shards().await;
             done.cancel();
@@ -102,21 +102,21 @@ impl Queue {
                 () = wait_until(next_batch_deadline) => self.flush_shards(Some(Instant::now())).await?,
                 () = wait_until(Some(next_release_at)), if !self.pending_records.is_empty() => {
                     let is_behind = !has_capacity || self.scanned.1.is_none();
-                    let count = self.batch_sendable_records().await?;
+                    let count = self.move_sendable_records_into_requests().await?;
                     backoff = if count > 0 { Duration::ZERO } else { (backoff * 3 / 2).clamp(INITIAL_BACKOFF, PEER_POLL_INTERVAL) };
                     let should_batch = self.pending_records.is_empty() && !is_behind && self.has_peers() && !outstanding.is_batching_suspended();
                     next_release_at = Instant::now() + if should_batch { PEER_POLL_INTERVAL.min(self.sender.destination.settings.batch_send_deadline) } else { backoff };
-                    // Read further ahead, because other nodes may be waiting to learn about later
-                    // records of this queue.
+                    // Read more of the remote write queue, because other nodes order their samples
+                    // against it and may be waiting to learn about its later records.
                     if next_read_at.is_some_and(|due| due <= Instant::now()) {
-                        next_read_at = self.read_ahead().await;
+                        next_read_at = self.fill_record_lookahead().await;
                     }
                 }
                 () = outstanding.urgency_signal.notified() => {
                     next_release_at = next_release_at.min(Instant::now() + backoff);
                     self.flush_shards(None).await?;
                 }
-                () = wait_until(next_read_at), if has_capacity => next_read_at = self.read_ahead().await,
+                () = wait_until(next_read_at), if has_capacity => next_read_at = self.fill_record_lookahead().await,
                 changed = self.end.changed(), if next_read_at.is_none() => {
                     // If the task that appends to the queue has ended, keep sending the remaining
                     // records until the stop signal.
@@ -128,14 +128,14 @@ impl Queue {
 
     /// Sends the remaining records after the stop signal, so that other nodes do not send newer
     /// samples ahead of them.
-    async fn drain_after_stop(&mut self) -> Result<(), Stopped> {
+    async fn drain_queue_on_shutdown(&mut self) -> Result<(), Stopped> {
         while !self.is_past_drain_deadline() {
             self.sender.outstanding.suspend_batching();
-            self.read_ahead().await;
+            self.fill_record_lookahead().await;
             if self.pending_records.is_empty() {
                 break;
             }
-            if self.batch_sendable_records().await? == 0 {
+            if self.move_sendable_records_into_requests().await? == 0 {
                 tokio::time::sleep(INITIAL_BACKOFF * 5).await;
             }
         }
@@ -152,7 +152,7 @@ impl Queue {
 
     /// Reads records until the lookahead is full or the queue ends. Returns when to read again, or
     /// `None` to wait until the queue grows.
-    async fn read_ahead(&mut self) -> Option<Instant> {
+    async fn fill_record_lookahead(&mut self) -> Option<Instant> {
         let end = *self.end.borrow_and_update();
         self.scanned.1 = None;
 
@@ -160,7 +160,7 @@ impl Queue {
             if !self.has_lookahead_capacity() {
                 return Some(Instant::now());
             }
-            let mut records = match self.read_chunk(end.position).await {
+            let mut records = match self.read_next_queued_records(end.position).await {
                 Ok(records) => records,
                 Err(error) => {
                     tracing::error!(dir = %self.dir.display(), %error, "failed to read the remote write queue");
@@ -182,11 +182,11 @@ impl Queue {
         }
 
         self.scanned.1 = Some(QueueMark { position: end.position, samples: end.samples });
-        self.advance_to_end_if_idle();
+        self.advance_read_position_if_idle();
         None
     }
 
-    async fn read_chunk(&mut self, end: Position) -> io::Result<Vec<PendingRecord>> {
+    async fn read_next_queued_records(&mut self, end: Position) -> io::Result<Vec<PendingRecord>> {
         // The reader is created on the first read, and again after a panic.
         let new_lookahead = || Lookahead::new(self.dir.clone(), self.scanned.0.segment, self.order.is_some());
         let mut lookahead = self.lookahead.take().unwrap_or_else(new_lookahead);
@@ -198,16 +198,18 @@ impl Queue {
         records
     }
 
-    /// Moves the read position to the end of the queue if all records have been put into requests.
-    fn advance_to_end_if_idle(&mut self) {
+    /// Moves the read position to the end of the remote write queue if all its records have been
+    /// put into requests.
+    fn advance_read_position_if_idle(&mut self) {
         if let Some(end) = self.scanned.1.filter(|_| self.pending_records.is_empty()) {
             self.read_mark = end;
-            self.sender.outstanding.progress.set_read_position(end);
+            self.sender.outstanding.progress.set_queue_read_position(end);
         }
     }
 
-    /// Puts the records that need not wait for other nodes into requests, and returns their number.
-    async fn batch_sendable_records(&mut self) -> Result<usize, Stopped> {
+    /// Puts the queued records that need not wait for older samples on other nodes into remote
+    /// write requests, and returns their number.
+    async fn move_sendable_records_into_requests(&mut self) -> Result<usize, Stopped> {
         let mut count = self.pending_records.len();
         if let Some(order) = &mut self.order {
             let unsent = self
@@ -225,10 +227,10 @@ impl Queue {
             let may_send = !self.is_past_drain_deadline();
             let Some(pending) = self.pending_records.pop_front_if(|_| may_send) else { break };
             self.pending_bytes -= pending.record.payload.len();
-            self.process_record(&pending).await?;
+            self.batch_queue_record_for_sending(&pending).await?;
         }
 
-        self.advance_to_end_if_idle();
+        self.advance_read_position_if_idle();
         if self.sender.outstanding.is_batching_suspended() {
             self.flush_shards(None).await?;
         }

@@ -26,7 +26,7 @@ impl Peers for MockPeers {
         Some((0..3).filter(|node| *node != self.0).map(|node| (NodeId(node), node.to_string())).collect())
     }
 
-    fn request_status(
+    fn request_peer_queue_status(
         &self,
         node: NodeId,
         request: Vec<u8>,
@@ -62,8 +62,8 @@ impl Cluster {
     async fn start_node(&mut self, node: usize, endpoint: &Arc<MockEndpoint>) {
         let test_node = &mut self.nodes[node];
         test_node.peers = Some(Arc::new(MockPeers(node as u64, Arc::clone(&self.network))));
-        test_node.restart_writer();
-        test_node.configure_endpoints(&[(endpoint, endpoint_settings("one"))]).await;
+        test_node.restart_remote_writer();
+        test_node.configure_endpoints(&[(endpoint, remote_write_endpoint_settings("one"))]).await;
         self.network.lock().insert(node as u64, Link::Up(Arc::clone(&test_node.remote)));
     }
 
@@ -90,7 +90,7 @@ impl Cluster {
 
     #[track_caller]
     fn assert_order_lost_counter(&self, node: usize, reason: &str, count: u64) {
-        self.nodes[node].assert_metric(&format!(
+        self.nodes[node].assert_metrics_contain_line(&format!(
             r#"isobar_remote_queue_order_lost_total{{remote_name="one",url="http://receiver/",reason="{reason}"}} {count}"#
         ));
     }
@@ -113,7 +113,8 @@ async fn backlog_larger_than_the_lookahead_arrives_in_order() {
     let names: Vec<String> = (0..10_000).map(|number| format!("m{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
 
-    // Before its first sample of `a`, node 0 has far more data than it reads ahead.
+    // Before its first sample of the series `a`, node 0 queues far more samples than fit into its
+    // read-ahead buffer.
     for offset in 0..15 {
         cluster.write_samples(0, &names, offset).await;
     }

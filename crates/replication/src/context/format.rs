@@ -34,7 +34,7 @@ impl Context {
     /// Commits the upgrade to the newest data format if this node leads the meta group and all
     /// members accept that format. Once the upgrade is committed, switches the local storage to it.
     /// The node must belong to a cluster.
-    pub(crate) async fn upgrade_format_if_agreed(&self) -> Result<(), Failure> {
+    pub(crate) async fn upgrade_data_format_if_all_accept(&self) -> Result<(), Failure> {
         // Check the local configuration too, because this node's member record may date from its
         // previous run.
         let is_agreed = || self.config.format >= DATA_FORMAT && self.members_on_old_format().is_empty();
@@ -43,7 +43,9 @@ impl Context {
                 key: FORMAT_KEY.to_vec(),
                 value: DATA_FORMAT.to_string().into_bytes(),
             }];
-            if self.commit_command(&Command { conditions: vec![(FORMAT_KEY.to_vec(), None)], writes }).await?
+            if self
+                .commit_meta_command(&Command { conditions: vec![(FORMAT_KEY.to_vec(), None)], writes })
+                .await?
             {
                 tracing::info!(format = DATA_FORMAT, "all nodes support the newest data format; using it");
             }

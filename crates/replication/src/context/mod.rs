@@ -22,7 +22,9 @@ use crate::disk_guard::DiskGuard;
 use crate::error::RETRY_AFTER;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
-use crate::meta::members::{Candidate, Member, NodeFacts, published_node_config, retention_rules_entry};
+use crate::meta::members::{
+    Candidate, Member, NodeFacts, published_node_config, retention_rules_fingerprint_setting,
+};
 use crate::metrics::Metrics;
 use crate::peer_calls::PeerCalls;
 use crate::raft::command::Command;
@@ -126,7 +128,7 @@ impl Context {
 
         let node = data_dir.identity().node;
         let mut published_settings = published_node_config(&config, config.settings.clone());
-        published_settings.extend(retention_rules_entry(&config.retention_rules));
+        published_settings.extend(retention_rules_fingerprint_setting(&config.retention_rules));
         #[cfg(test)]
         let published_settings =
             if config.is_previous_version { config.settings.clone() } else { published_settings };
@@ -150,7 +152,7 @@ impl Context {
         let placeholder_map = ShardMap::new(
             Epoch(0),
             topology::shard_map::SCHEME,
-            ShardMap::new_initial(config.shards).versions().to_vec(),
+            ShardMap::new_with_equal_key_ranges(config.shards).versions().to_vec(),
         );
         let placeholder_map = placeholder_map.map_err(|error| ReplicationError::Meta(error.to_string()))?;
 
@@ -194,7 +196,7 @@ impl Context {
 
     /// Replaces `error` with the fatal storage error if there is one. That error is retryable,
     /// because another node, or this one after a restart, may serve the request.
-    pub(crate) fn prefer_storage_failure(&self, error: Failure) -> Failure {
+    pub(crate) fn replace_with_fatal_storage_error(&self, error: Failure) -> Failure {
         self.storage_failure().map_or(error, |reason| Failure::unavailable(reason, RETRY_AFTER))
     }
 
@@ -218,7 +220,7 @@ impl Context {
 
     /// Proposes a meta command as the meta group's leader. Returns whether the command's
     /// preconditions held, so that it was applied.
-    pub(crate) async fn propose_command_as_leader(&self, command: Vec<u8>) -> Result<bool, LeaderError> {
+    pub(crate) async fn propose_meta_command_as_leader(&self, command: Vec<u8>) -> Result<bool, LeaderError> {
         let meta = self.meta_group().map_err(LeaderError::Failed)?;
         let term = meta.wait_for_leadership(self.config.leader_wait).await?;
         match meta.propose_entry(command.into(), term).await? {
@@ -232,7 +234,7 @@ impl Context {
 
     /// Returns the settings in which `node`, which publishes `settings`, differs from the cluster,
     /// as (key, node's value, cluster's value).
-    pub(crate) fn settings_drift(
+    pub(crate) fn settings_differing_from_cluster(
         &self,
         cluster: &Cluster,
         node: NodeId,
@@ -245,15 +247,15 @@ impl Context {
 
     /// Returns this node's id, name, zone, address and current settings, as sent in hello and join
     /// requests.
-    pub(crate) fn local_candidate(&self) -> Candidate {
+    pub(crate) fn local_node_join_info(&self) -> Candidate {
         Candidate { node_config: self.published_settings.lock().clone(), ..self.local_node.clone() }
     }
 
     /// Returns the runtime facts that this node publishes in its member record: the age of its data
     /// directory, its incarnation and the expiry of its certificate.
-    pub(crate) fn node_facts(&self) -> NodeFacts {
+    pub(crate) fn local_node_runtime_info(&self) -> NodeFacts {
         NodeFacts {
-            age: self.data_dir.history().age,
+            age: self.data_dir.age_and_copy_flag().age,
             incarnation: self.incarnation,
             certificate_until: self.peers.certificate_expiry().unwrap_or(0),
         }
@@ -288,13 +290,13 @@ impl Context {
     /// Commits a meta command, forwarding it to the meta group's leader if necessary. Returns
     /// whether its conditions held. After an error the command may still be committed. Times out
     /// even if this node is the leader and no quorum responds.
-    pub(crate) async fn commit_command(&self, command: &Command) -> Result<bool, Failure> {
+    pub(crate) async fn commit_meta_command(&self, command: &Command) -> Result<bool, Failure> {
         let bytes = command.encode();
         let deadline = tokio::time::Instant::now() + self.config.leader_wait * 2;
 
         loop {
             let proposed =
-                tokio::time::timeout_at(deadline, self.propose_command_as_leader(bytes.clone())).await;
+                tokio::time::timeout_at(deadline, self.propose_meta_command_as_leader(bytes.clone())).await;
             let no_quorum = || Failure::unavailable("no quorum of the meta group is reachable", RETRY_AFTER);
             let failure = match proposed.unwrap_or_else(|_| Err(LeaderError::Failed(no_quorum()))) {
                 Ok(held) => return Ok(held),
@@ -386,7 +388,7 @@ impl Context {
     /// Returns the group of the shard's local replica, whether or not it is ready. Returns `None`
     /// once the group has stopped or the WAL has failed, because it then gets no more messages and
     /// would name a stale leader forever.
-    pub(crate) fn local_shard_group(&self, shard: ShardId) -> Option<Arc<Group>> {
+    pub(crate) fn local_raft_group_of_shard(&self, shard: ShardId) -> Option<Arc<Group>> {
         if self.log.fatal_error().is_some() {
             return None;
         }
@@ -397,9 +399,10 @@ impl Context {
     }
 
     /// Returns the local Raft group of a shard or of the meta state.
-    pub(crate) fn group_by_subject(&self, subject: Subject) -> Result<Arc<Group>, Failure> {
+    pub(crate) fn raft_group_for_shard_or_meta(&self, subject: Subject) -> Result<Arc<Group>, Failure> {
         let groups = self.groups.read();
-        let found = groups.values().find(|group| group.apply_target().transfer_subject() == subject);
+        let found =
+            groups.values().find(|group| group.state_machine().snapshot_transfer_subject() == subject);
         let missing = || Failure::unavailable(format!("{subject:?} is not on this node"), RETRY_AFTER);
         found.map(Arc::clone).ok_or_else(missing)
     }
@@ -425,7 +428,7 @@ impl Context {
         }
     }
 
-    pub(crate) fn group_by_replica(&self, replica: u64) -> Result<Arc<Group>, Failure> {
+    pub(crate) fn raft_group_for_replica(&self, replica: u64) -> Result<Arc<Group>, Failure> {
         let group = self.groups.read().get(&replica).cloned();
         group.ok_or_else(|| {
             Failure::unavailable(format!("replica {replica} is not on this node"), RETRY_AFTER)
@@ -446,8 +449,8 @@ impl Context {
     /// Registers the names and addresses of the other members with the RPC client.
     pub(crate) fn register_peers(&self, members: &BTreeMap<NodeId, Member>) {
         for (node, member) in members.iter().filter(|(node, _)| **node != self.node) {
-            self.peers.set_name(*node, &member.name);
-            self.peers.set_address(*node, &member.address);
+            self.peers.set_peer_name(*node, &member.name);
+            self.peers.set_peer_address(*node, &member.address);
         }
     }
 }

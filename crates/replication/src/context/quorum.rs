@@ -35,7 +35,7 @@ impl Context {
 
     /// Returns the reachable members, except those to which the latest attempt to open a connection
     /// failed.
-    pub(crate) fn fully_reachable_members(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn reachable_members_without_connect_failures(&self) -> BTreeSet<NodeId> {
         self.reachable_members().into_iter().filter(|node| !self.peers.last_connect_failed(*node)).collect()
     }
 
@@ -45,7 +45,7 @@ impl Context {
         let mut failed_checks = 0;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            match self.missing_quorum(shard) {
+            match self.voter_counts_if_quorum_unreachable(shard) {
                 Some((reachable, total)) if failed_checks >= FAILED_CHECKS_THRESHOLD => {
                     let reason = format!(
                         "shard {shard} has no quorum reachable from this node: {reachable} of {total} replicas respond"
@@ -63,12 +63,12 @@ impl Context {
     /// Returns the reachable and total number of a shard's voters if this node, counting itself,
     /// reaches no quorum of them. During a membership change both the old and the new voters need a
     /// quorum.
-    pub(crate) fn missing_quorum(&self, shard: ShardId) -> Option<(usize, usize)> {
+    pub(crate) fn voter_counts_if_quorum_unreachable(&self, shard: ShardId) -> Option<(usize, usize)> {
         let unreachable_after = self.raft.timeouts.unreachable_after;
         let is_reachable =
             |node: NodeId| node == self.node || self.peers.time_since_last_response(node) < unreachable_after;
 
-        let voter_sets: Vec<BTreeSet<NodeId>> = match self.local_shard_group(shard) {
+        let voter_sets: Vec<BTreeSet<NodeId>> = match self.local_raft_group_of_shard(shard) {
             Some(group) => {
                 let membership = group.membership();
                 let node = |id: &u64| membership.get_node(id).map(|peer| NodeId(peer.node));
@@ -102,7 +102,7 @@ impl Context {
         let membership = group.membership();
         let (full, total) = membership.get_joint_config().iter().find_map(|voters: &BTreeSet<u64>| {
             let full: Vec<u64> =
-                voters.iter().copied().filter(|id| full_disks.is_reported_full(*id)).collect();
+                voters.iter().copied().filter(|id| full_disks.has_recent_full_disk_report(*id)).collect();
             ((voters.len() - full.len()) * 2 <= voters.len()).then_some((full, voters.len()))
         })?;
 

@@ -22,7 +22,7 @@ pub(crate) struct SnapshotTransfers(Mutex<BTreeMap<ShardId, (Duration, IncomingS
 
 impl SnapshotTransfers {
     /// Records that a snapshot of about `total` bytes starts to arrive at `now`.
-    pub(crate) fn begin_transfer(&self, shard: ShardId, total: u64, now: Duration) {
+    pub(crate) fn record_transfer_start(&self, shard: ShardId, total: u64, now: Duration) {
         self.0.lock().insert(shard, (now, IncomingSnapshot { total, ..IncomingSnapshot::default() }));
     }
 
@@ -39,7 +39,7 @@ impl SnapshotTransfers {
     }
 
     /// Removes a transfer that has completed or was abandoned.
-    pub(crate) fn end_transfer(&self, shard: ShardId) {
+    pub(crate) fn record_transfer_end(&self, shard: ShardId) {
         self.0.lock().remove(&shard);
     }
 
@@ -56,7 +56,7 @@ mod tests {
     fn remaining_time_is_estimated_from_the_average_rate() {
         let transfers = SnapshotTransfers::default();
         let second = Duration::from_secs;
-        transfers.begin_transfer(ShardId(1), 1000, second(10));
+        transfers.record_transfer_start(ShardId(1), 1000, second(10));
         transfers.record_progress(ShardId(1), 250, second(15));
         let progress = transfers.progress_by_shard()[&ShardId(1)];
         assert_eq!(progress, IncomingSnapshot { bytes: 250, total: 1000, seconds_left: 15 });
@@ -66,7 +66,7 @@ mod tests {
         let progress = transfers.progress_by_shard()[&ShardId(1)];
         assert_eq!(progress, IncomingSnapshot { bytes: 1250, total: 1250, seconds_left: 1 });
 
-        transfers.end_transfer(ShardId(1));
+        transfers.record_transfer_end(ShardId(1));
         assert!(transfers.progress_by_shard().is_empty());
     }
 }

@@ -30,7 +30,7 @@ use crate::cluster_time::AgreedClock;
 use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::raft::command::Command;
-use state::{CoordinationState, LeaseHolder, NodePresence, lease_key, presence_key};
+use state::{CoordinationState, LeaseHolder, NodePresence, lease_key, node_presence_key};
 
 const DATA_PREFIX: &[u8] = b"duty/data/";
 
@@ -70,7 +70,7 @@ impl Lease {
 
     /// Returns how often the lease has been assigned to a new holder. The count is greater than the
     /// one that any earlier holder saw.
-    pub fn handover_count(&self) -> u64 {
+    pub fn lease_handover_count(&self) -> u64 {
         self.holder.handover_count
     }
 }
@@ -95,7 +95,7 @@ pub enum LeaseWriteError {
     Failed(Failure),
 }
 
-/// Handles requests to a lease holder or participant; see [`Coordinator::request_holder`].
+/// Handles requests to a lease holder or participant; see [`Coordinator::send_request_to_lease_holder`].
 pub trait Responder: Send + Sync {
     /// Returns the response to a request from a node of this cluster.
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
@@ -114,7 +114,7 @@ pub(crate) struct CoordinatorInner {
     reconcile_now: Notify,
     /// A counter that is incremented whenever the local meta state has changed.
     changes: watch::Sender<u64>,
-    /// The log index of the meta state of which subscribers were last notified.
+    /// The meta group's log index at which the lease subscribers were last notified.
     published_index: AtomicU64,
 }
 
@@ -143,7 +143,13 @@ impl CoordinatorInner {
 
     /// Notifies subscribers of the leases and participants in `stored`, the state at log index
     /// `index`.
-    fn notify_subscribers(&self, stored: &CoordinationState, index: u64, node: NodeId, incarnation: u64) {
+    fn notify_lease_subscribers(
+        &self,
+        stored: &CoordinationState,
+        index: u64,
+        node: NodeId,
+        incarnation: u64,
+    ) {
         let mut has_changed = self.published_index.swap(index, Ordering::Relaxed) != index;
         for (name, sender) in &*self.offers.lock() {
             let holder =
@@ -153,7 +159,7 @@ impl CoordinatorInner {
                 sender.send_if_modified(|current| std::mem::replace(current, lease.clone()) != lease);
         }
         for (name, sender) in &*self.participants.lock() {
-            let participants = stored.participants(name);
+            let participants = stored.lease_candidates(name);
             has_changed |= sender
                 .send_if_modified(|current| std::mem::replace(current, participants.clone()) != participants);
         }
@@ -184,7 +190,8 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
             applied.borrow_and_update();
             if last_check.elapsed() >= CHECK_INTERVAL {
                 last_check = Instant::now();
-                unreachable_counts = count_unreachable_checks(&state.context, &unreachable_counts);
+                unreachable_counts =
+                    count_consecutive_unreachable_checks(&state.context, &unreachable_counts);
             }
 
             let outcome = reconcile_leases(&state, incarnation, &unreachable_counts).await;
@@ -210,7 +217,10 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
 
 /// Returns, for each unreachable peer, the number of consecutive checks that have found it
 /// unreachable.
-fn count_unreachable_checks(context: &Context, previous: &BTreeMap<NodeId, u32>) -> BTreeMap<NodeId, u32> {
+fn count_consecutive_unreachable_checks(
+    context: &Context,
+    previous: &BTreeMap<NodeId, u32>,
+) -> BTreeMap<NodeId, u32> {
     let nodes = context.peers.peer_ids().into_iter().filter(|node| *node != context.node);
     let unreachable = nodes.filter(|node| {
         context.peers.time_since_last_response(*node) >= context.raft.timeouts.unreachable_after
@@ -218,17 +228,17 @@ fn count_unreachable_checks(context: &Context, previous: &BTreeMap<NodeId, u32>)
     unreachable.map(|node| (node, previous.get(&node).map_or(1, |count| count + 1))).collect()
 }
 
-/// Notifies local subscribers, updates this node's presence record and, on the meta group's leader,
-/// reassigns leases.
+/// Notifies local lease subscribers, updates this node's record of the leases that it offers to
+/// hold and, on the meta group's leader, reassigns leases.
 async fn reconcile_leases(
     state: &Arc<CoordinatorInner>,
     incarnation: u64,
     unreachable_counts: &BTreeMap<NodeId, u32>,
 ) -> Result<(), Failure> {
     let Some(cluster) = state.context.cluster.load_full() else { return Ok(()) };
-    let index = state.context.store.meta_table().applied_mark().0;
+    let index = state.context.store.meta_table().applied_index_and_raft_state().0;
     let mut stored = CoordinationState::read_from_table(state.context.store.meta_table())?;
-    state.notify_subscribers(&stored, index.0, state.context.node, incarnation);
+    state.notify_lease_subscribers(&stored, index.0, state.context.node, incarnation);
 
     let names: Vec<String> = state.offers.lock().keys().map(|name| (*name).to_owned()).collect();
     let recorded = stored.presence.get(&state.context.node);
@@ -237,10 +247,13 @@ async fn reconcile_leases(
     {
         let presence = NodePresence { incarnation, since: *state.started_at_ms.lock(), offers: names };
         let command = Command {
-            conditions: vec![(presence_key(state.context.node), recorded.map(NodePresence::encode))],
-            writes: vec![MetaWrite::Put { key: presence_key(state.context.node), value: presence.encode() }],
+            conditions: vec![(node_presence_key(state.context.node), recorded.map(NodePresence::encode))],
+            writes: vec![MetaWrite::Put {
+                key: node_presence_key(state.context.node),
+                value: presence.encode(),
+            }],
         };
-        if state.context.commit_command(&command).await? {
+        if state.context.commit_meta_command(&command).await? {
             stored.presence.insert(state.context.node, presence);
         }
     }
@@ -251,7 +264,7 @@ async fn reconcile_leases(
     if is_leader
         && let Some(new) = stored.reassign_leases(is_reachable, |node| cluster.members.contains_key(&node))
     {
-        let mut command = new.command_to_update_from(&stored);
+        let mut command = new.build_conditional_update(&stored);
         let removed_ids: Vec<String> = stored
             .presence
             .keys()
@@ -268,7 +281,7 @@ async fn reconcile_leases(
 
         // If a concurrent change makes the command's preconditions fail, the next reconciliation
         // retries.
-        state.context.commit_command(&command).await?;
+        state.context.commit_meta_command(&command).await?;
     }
     Ok(())
 }
@@ -284,14 +297,14 @@ impl std::fmt::Debug for Coordinator {
 }
 
 impl Coordinator {
-    fn upgrade_inner(&self) -> Result<Arc<CoordinatorInner>, Failure> {
+    fn upgrade_weak_handle(&self) -> Result<Arc<CoordinatorInner>, Failure> {
         self.0.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
     }
 
     /// Returns the [`Participant`] record of this node, with its current incarnation and start
     /// time.
-    pub fn local_participant(&self) -> Result<Participant, Failure> {
-        let state = self.upgrade_inner()?;
+    pub fn local_lease_participant(&self) -> Result<Participant, Failure> {
+        let state = self.upgrade_weak_handle()?;
         let since = *state.started_at_ms.lock();
         Ok(Participant { node: state.context.node, incarnation: state.context.incarnation, since })
     }
@@ -299,16 +312,16 @@ impl Coordinator {
     /// Offers to hold the lease `name`, which must be a single word. The returned channel contains
     /// the lease while this node holds it. [`Coordinator::scan_prefix`] is certain to return
     /// everything that earlier holders wrote only after the lease has appeared in that channel.
-    pub fn offer_lease(&self, name: &'static str) -> watch::Receiver<Option<Lease>> {
-        let Ok(state) = self.upgrade_inner() else { return watch::channel(None).1 };
+    pub fn offer_to_hold_lease(&self, name: &'static str) -> watch::Receiver<Option<Lease>> {
+        let Ok(state) = self.upgrade_weak_handle() else { return watch::channel(None).1 };
         let receiver = state.offers.lock().entry(name).or_insert_with(|| watch::channel(None).0).subscribe();
         state.reconcile_now.notify_one();
         receiver
     }
 
     /// Watches the reachable nodes that offer to hold the lease `name`, sorted by id.
-    pub fn watch_participants(&self, name: &'static str) -> watch::Receiver<Vec<Participant>> {
-        let Ok(state) = self.upgrade_inner() else { return watch::channel(Vec::new()).1 };
+    pub fn watch_lease_participants(&self, name: &'static str) -> watch::Receiver<Vec<Participant>> {
+        let Ok(state) = self.upgrade_weak_handle() else { return watch::channel(Vec::new()).1 };
         let participants =
             state.participants.lock().entry(name).or_insert_with(|| watch::channel(Vec::new()).0).subscribe();
         state.reconcile_now.notify_one();
@@ -318,13 +331,15 @@ impl Coordinator {
     /// Withdraws this node's offer for the lease `name`, so that another participant gets it
     /// promptly. Waits only briefly: the caller is usually stopping, which the other nodes soon
     /// detect anyway.
-    pub async fn withdraw_offer(&self, name: &'static str) -> Result<(), Failure> {
+    pub async fn withdraw_lease_offer(&self, name: &'static str) -> Result<(), Failure> {
         let timed_out = |_| Err(Failure::unavailable("no quorum of the cluster is reachable", RETRY_AFTER));
-        tokio::time::timeout(WITHDRAW_TIMEOUT, self.commit_withdrawal(name)).await.unwrap_or_else(timed_out)
+        tokio::time::timeout(WITHDRAW_TIMEOUT, self.commit_lease_offer_withdrawal(name))
+            .await
+            .unwrap_or_else(timed_out)
     }
 
-    async fn commit_withdrawal(&self, name: &'static str) -> Result<(), Failure> {
-        let state = self.upgrade_inner()?;
+    async fn commit_lease_offer_withdrawal(&self, name: &'static str) -> Result<(), Failure> {
+        let state = self.upgrade_weak_handle()?;
         if let Some(sender) = state.offers.lock().remove(name) {
             sender.send_replace(None);
         }
@@ -335,12 +350,15 @@ impl Coordinator {
         updated.offers.retain(|offered| offered != name);
 
         let command = Command {
-            conditions: vec![(presence_key(state.context.node), Some(presence.encode()))],
-            writes: vec![MetaWrite::Put { key: presence_key(state.context.node), value: updated.encode() }],
+            conditions: vec![(node_presence_key(state.context.node), Some(presence.encode()))],
+            writes: vec![MetaWrite::Put {
+                key: node_presence_key(state.context.node),
+                value: updated.encode(),
+            }],
         };
-        // If the precondition fails, this node's presence record has just changed, and the next
-        // reconciliation updates it.
-        state.context.commit_command(&command).await.map(|_| ())
+        // If the precondition fails, this node's record of offered leases has just changed, and the
+        // next `reconcile_leases` updates it.
+        state.context.commit_meta_command(&command).await.map(|_| ())
     }
 
     /// Commits `writes` atomically if `lease` is still in force. They are durable on a quorum when
@@ -350,13 +368,13 @@ impl Coordinator {
         lease: &Lease,
         writes: Vec<CoordinationWrite>,
     ) -> Result<(), LeaseWriteError> {
-        let state = self.upgrade_inner().map_err(LeaseWriteError::Failed)?;
+        let state = self.upgrade_weak_handle().map_err(LeaseWriteError::Failed)?;
         let expect = vec![(lease_key(&lease.name), Some(lease.holder.encode()))];
         match state
             .context
-            .commit_command(&Command {
+            .commit_meta_command(&Command {
                 conditions: expect,
-                writes: writes.into_iter().map(to_meta_write).collect(),
+                writes: writes.into_iter().map(to_meta_table_write).collect(),
             })
             .await
         {
@@ -374,12 +392,13 @@ impl Coordinator {
         expect: Vec<CoordinationWrite>,
         writes: Vec<CoordinationWrite>,
     ) -> Result<bool, Failure> {
-        let expect = expect.into_iter().map(|(key, value)| (prefixed_data_key(&key), value)).collect();
-        self.upgrade_inner()?
+        let expect =
+            expect.into_iter().map(|(key, value)| (prefixed_coordination_store_key(&key), value)).collect();
+        self.upgrade_weak_handle()?
             .context
-            .commit_command(&Command {
+            .commit_meta_command(&Command {
                 conditions: expect,
-                writes: writes.into_iter().map(to_meta_write).collect(),
+                writes: writes.into_iter().map(to_meta_table_write).collect(),
             })
             .await
     }
@@ -387,45 +406,64 @@ impl Coordinator {
     /// Returns the key-value pairs of the coordination store whose key begins with `prefix`, read
     /// from the local replica.
     pub fn scan_prefix(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, Failure> {
-        let pairs =
-            self.upgrade_inner()?.context.store.meta_table().scan_by_prefix(&prefixed_data_key(prefix))?;
+        let pairs = self
+            .upgrade_weak_handle()?
+            .context
+            .store
+            .meta_table()
+            .scan_by_prefix(&prefixed_coordination_store_key(prefix))?;
         Ok(pairs.into_iter().map(|(key, value)| (key[DATA_PREFIX.len()..].to_vec(), value)).collect())
     }
 
     /// Returns the value of `key` in the coordination store, read from the local replica.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
-        Ok(self.upgrade_inner()?.context.store.meta_table().get(&prefixed_data_key(key))?)
+        Ok(self
+            .upgrade_weak_handle()?
+            .context
+            .store
+            .meta_table()
+            .get(&prefixed_coordination_store_key(key))?)
     }
 
     /// Watches a counter that is incremented whenever the result of [`Coordinator::scan_prefix`]
     /// may have changed.
-    pub fn watch_changes(&self) -> watch::Receiver<u64> {
-        self.upgrade_inner().map_or_else(|_| watch::channel(0).1, |state| state.changes.subscribe())
+    pub fn watch_coordination_store_changes(&self) -> watch::Receiver<u64> {
+        self.upgrade_weak_handle().map_or_else(|_| watch::channel(0).1, |state| state.changes.subscribe())
     }
 
     /// Registers `handler` for the requests about `name` that this node receives.
     pub fn register_handler(&self, name: &'static str, handler: Arc<dyn Responder>) {
-        if let Ok(state) = self.upgrade_inner() {
+        if let Ok(state) = self.upgrade_weak_handle() {
             state.handlers.write().insert(name, handler);
         }
     }
 
     /// Returns the holder of the lease `name` according to the local replica.
     pub fn lease_holder(&self, name: &str) -> Option<NodeId> {
-        let text = self.upgrade_inner().ok()?.context.store.meta_table().get(&lease_key(name)).ok()??;
+        let text =
+            self.upgrade_weak_handle().ok()?.context.store.meta_table().get(&lease_key(name)).ok()??;
         Some(LeaseHolder::decode(std::str::from_utf8(&text).ok()?)?.node)
     }
 
     /// Sends a request to the holder of the lease `name`.
-    pub async fn request_holder(&self, name: &str, request: Vec<u8>) -> Result<Vec<u8>, Failure> {
+    pub async fn send_request_to_lease_holder(
+        &self,
+        name: &str,
+        request: Vec<u8>,
+    ) -> Result<Vec<u8>, Failure> {
         let no_holder =
             || Failure::unavailable(format!("no node currently holds the lease {name:?}"), RETRY_AFTER);
-        self.request_node(self.lease_holder(name).ok_or_else(no_holder)?, name, request).await
+        self.send_request_to_node(self.lease_holder(name).ok_or_else(no_holder)?, name, request).await
     }
 
     /// Sends a request to the handler for `name` on `node`, which may be this node.
-    pub async fn request_node(&self, node: NodeId, name: &str, request: Vec<u8>) -> Result<Vec<u8>, Failure> {
-        let state = self.upgrade_inner()?;
+    pub async fn send_request_to_node(
+        &self,
+        node: NodeId,
+        name: &str,
+        request: Vec<u8>,
+    ) -> Result<Vec<u8>, Failure> {
+        let state = self.upgrade_weak_handle()?;
         if node == state.context.node {
             return dispatch_request(&state, name, request).await;
         }
@@ -437,12 +475,12 @@ impl Coordinator {
     }
 }
 
-pub(crate) fn prefixed_data_key(key: &[u8]) -> Vec<u8> {
+pub(crate) fn prefixed_coordination_store_key(key: &[u8]) -> Vec<u8> {
     [DATA_PREFIX, key].concat()
 }
 
-fn to_meta_write((key, value): CoordinationWrite) -> MetaWrite {
-    let key = prefixed_data_key(&key);
+fn to_meta_table_write((key, value): CoordinationWrite) -> MetaWrite {
+    let key = prefixed_coordination_store_key(&key);
     match value {
         Some(value) => MetaWrite::Put { key, value },
         None => MetaWrite::Delete { key },

@@ -27,7 +27,7 @@ impl Coordinator {
     /// Returns this node's view of the quorums, or `None` before it belongs to a cluster and after
     /// it has stopped.
     pub fn quorum_status(&self) -> Option<Quorum> {
-        let state = self.upgrade_inner().ok()?;
+        let state = self.upgrade_weak_handle().ok()?;
         let context = &state.context;
         let Some(meta) = context.meta.load_full() else { return quorum_status_before_groups_start(context) };
         let cluster = context.cluster.load_full()?;
@@ -48,7 +48,9 @@ impl Coordinator {
         let unreachable = cluster.storage_members().filter(|(node, _)| !is_reachable(*node));
         Some(Quorum {
             has_meta_quorum: has_quorum && has_leader,
-            lost_shards: shards.filter(|shard| context.missing_quorum(*shard).is_some()).collect(),
+            lost_shards: shards
+                .filter(|shard| context.voter_counts_if_quorum_unreachable(*shard).is_some())
+                .collect(),
             unreachable: unreachable.map(|(_, member)| member.name.clone()).collect(),
             node: context.node_name(context.node),
             reachable,

@@ -62,8 +62,8 @@ impl NodePresence {
     }
 }
 
-/// The presence records, live nodes and leases in the meta state, without the data of lease
-/// holders.
+/// The coordination state that the meta group stores: the record that each node publishes about
+/// itself, the live nodes and the leases, without the data that lease holders write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct CoordinationState {
     pub(super) presence: BTreeMap<NodeId, NodePresence>,
@@ -100,7 +100,7 @@ impl CoordinationState {
     }
 
     /// Returns the live nodes that offer to hold the lease `name`.
-    pub(super) fn participants(&self, name: &str) -> Vec<Participant> {
+    pub(super) fn lease_candidates(&self, name: &str) -> Vec<Participant> {
         let participant = |(node, presence): (&NodeId, &NodePresence)| {
             let is_offered = presence.offers.iter().any(|offered| offered == name);
             (is_offered && self.live.get(node) == Some(&presence.incarnation)).then_some(Participant {
@@ -132,7 +132,7 @@ impl CoordinationState {
             new.presence.values().flat_map(|presence| presence.offers.iter().cloned()).collect();
         new.leases.retain(|name, _| names.contains(name));
         for name in names {
-            let participants = new.participants(&name);
+            let participants = new.lease_candidates(&name);
             let current = new.leases.get(&name).copied();
             if current.is_some_and(|current| {
                 participants.iter().any(|candidate| {
@@ -142,12 +142,12 @@ impl CoordinationState {
                 continue;
             }
 
-            // Pick the participant with the fewest leases.
+            // Give the lease to the candidate node that holds the fewest leases.
             let lease_count = |node: NodeId| new.leases.values().filter(|holder| holder.node == node).count();
             let next =
                 participants.iter().min_by_key(|candidate| (lease_count(candidate.node), candidate.node));
-            // If no participant can take the lease, the old holder is kept, to preserve the
-            // handover count.
+            // If no node can take the lease, the old holder is kept, to preserve the count of lease
+            // handovers.
             if let Some(next) = next {
                 let handover_count = current.map_or(0, |current| current.handover_count) + 1;
                 new.leases.insert(
@@ -160,8 +160,9 @@ impl CoordinationState {
         (new != *self).then_some(new)
     }
 
-    /// Returns the conditional command that changes the stored state from `old` to `self`.
-    pub(super) fn command_to_update_from(&self, old: &Self) -> Command {
+    /// Returns the meta group command that changes the stored coordination state from `old` to
+    /// `self`, on condition that the changed keys still have their old values.
+    pub(super) fn build_conditional_update(&self, old: &Self) -> Command {
         let mut command = Command::default();
         let mut change = |key: Vec<u8>, before: Option<Vec<u8>>, after: Option<Vec<u8>>| {
             if before != after {
@@ -177,7 +178,7 @@ impl CoordinationState {
             |live: &BTreeMap<NodeId, u64>| Some(encode_live_nodes(live)).filter(|text| !text.is_empty());
         change(LIVE_KEY.as_bytes().to_vec(), live(&old.live), live(&self.live));
         for (node, presence) in old.presence.iter().filter(|(node, _)| !self.presence.contains_key(node)) {
-            change(presence_key(*node), Some(presence.encode()), None);
+            change(node_presence_key(*node), Some(presence.encode()), None);
         }
 
         let names =
@@ -190,7 +191,7 @@ impl CoordinationState {
     }
 }
 
-pub(super) fn presence_key(node: NodeId) -> Vec<u8> {
+pub(super) fn node_presence_key(node: NodeId) -> Vec<u8> {
     format!("{PRESENCE_PREFIX}{:016x}", node.0).into_bytes()
 }
 

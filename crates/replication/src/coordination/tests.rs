@@ -3,7 +3,7 @@
 use super::state::{decode_live_nodes, encode_live_nodes};
 use super::*;
 use crate::cluster_test::{TIMEOUT, start_three_nodes, wait_until};
-use crate::node_test::{run_async_test, test_config, test_peering};
+use crate::node_test::{loopback_peering_config, replication_config_for_tests, run_async_test};
 use crate::{Replication, ReplicationConfig};
 
 const SENDER: &str = "sender";
@@ -11,7 +11,7 @@ const SENDER: &str = "sender";
 async fn open_node(config: &ReplicationConfig) -> Arc<Replication> {
     let clock = Arc::new(model::seam::SystemClock::new());
     let mut registry = prometheus_client::registry::Registry::default();
-    Replication::open(config.clone(), test_peering().await, clock, &mut registry).await.unwrap()
+    Replication::open(config.clone(), loopback_peering_config().await, clock, &mut registry).await.unwrap()
 }
 
 async fn wait_for_lease(offered: &mut watch::Receiver<Option<Lease>>) -> Lease {
@@ -20,7 +20,7 @@ async fn wait_for_lease(offered: &mut watch::Receiver<Option<Lease>>) -> Lease {
     lease.unwrap()
 }
 
-fn put_write(key: &str, value: &str) -> CoordinationWrite {
+fn key_value_write(key: &str, value: &str) -> CoordinationWrite {
     (key.into(), Some(value.into()))
 }
 
@@ -36,23 +36,32 @@ impl Responder for Echo {
 fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
     run_async_test(async {
         let dir = tempfile::tempdir().unwrap();
-        let config = test_config(dir.path());
+        let config = replication_config_for_tests(dir.path());
         let node = open_node(&config).await;
         let coordinator = node.coordinator();
-        let first = wait_for_lease(&mut coordinator.offer_lease(SENDER)).await;
+        let first = wait_for_lease(&mut coordinator.offer_to_hold_lease(SENDER)).await;
 
         coordinator
-            .write_with_lease(&first, vec![put_write("a/1", "x"), put_write("a/2", "y"), put_write("b", "z")])
+            .write_with_lease(
+                &first,
+                vec![key_value_write("a/1", "x"), key_value_write("a/2", "y"), key_value_write("b", "z")],
+            )
             .await
             .unwrap();
         coordinator.write_with_lease(&first, vec![(b"a/2".to_vec(), None)]).await.unwrap();
         assert_eq!(coordinator.scan_prefix(b"a/").unwrap(), [(b"a/1".to_vec(), b"x".to_vec())]);
         assert!(
-            coordinator.compare_and_set(vec![put_write("b", "z")], vec![put_write("b", "w")]).await.unwrap()
+            coordinator
+                .compare_and_set(vec![key_value_write("b", "z")], vec![key_value_write("b", "w")])
+                .await
+                .unwrap()
         );
         assert!(
             !coordinator
-                .compare_and_set(vec![put_write("b", "z"), ("c".into(), None)], vec![put_write("c", "w")])
+                .compare_and_set(
+                    vec![key_value_write("b", "z"), ("c".into(), None)],
+                    vec![key_value_write("c", "w")]
+                )
                 .await
                 .unwrap()
         );
@@ -61,18 +70,18 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
         drop(node);
         let node = open_node(&config).await;
         let coordinator = node.coordinator();
-        let second = wait_for_lease(&mut coordinator.offer_lease(SENDER)).await;
-        assert!(second.handover_count() > first.handover_count());
+        let second = wait_for_lease(&mut coordinator.offer_to_hold_lease(SENDER)).await;
+        assert!(second.lease_handover_count() > first.lease_handover_count());
 
         assert_eq!(
-            coordinator.write_with_lease(&first, vec![put_write("a/1", "old")]).await,
+            coordinator.write_with_lease(&first, vec![key_value_write("a/1", "old")]).await,
             Err(LeaseWriteError::Lost)
         );
         assert_eq!(coordinator.get(b"a/1").unwrap(), Some(b"x".to_vec()));
 
-        coordinator.withdraw_offer(SENDER).await.unwrap();
+        coordinator.withdraw_lease_offer(SENDER).await.unwrap();
         wait_until("the lease is gone", async || {
-            coordinator.request_holder(SENDER, Vec::new()).await.is_err()
+            coordinator.send_request_to_lease_holder(SENDER, Vec::new()).await.is_err()
         })
         .await;
         node.shutdown().await.unwrap();
@@ -83,13 +92,14 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
 fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
     run_async_test(async {
         let (_sites, _, mut nodes) = start_three_nodes(3).await;
-        let mut offers: Vec<_> = nodes.iter().map(|node| node.coordinator().offer_lease(SENDER)).collect();
+        let mut offers: Vec<_> =
+            nodes.iter().map(|node| node.coordinator().offer_to_hold_lease(SENDER)).collect();
         for (index, node) in nodes.iter().enumerate() {
             node.coordinator().register_handler(SENDER, Arc::new(Echo(index as u64)));
         }
 
         let mut participants: Vec<_> =
-            nodes.iter().map(|node| node.coordinator().watch_participants(SENDER)).collect();
+            nodes.iter().map(|node| node.coordinator().watch_lease_participants(SENDER)).collect();
         for participants in &mut participants {
             tokio::time::timeout(TIMEOUT, participants.wait_for(|participants| participants.len() == 3))
                 .await
@@ -104,10 +114,14 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
         let lease = wait_for_lease(&mut offers[index]).await;
         assert_eq!(offers.iter().filter(|offer| offer.borrow().is_some()).count(), 1);
 
-        nodes[index].coordinator().write_with_lease(&lease, vec![put_write("k", "first")]).await.unwrap();
+        nodes[index]
+            .coordinator()
+            .write_with_lease(&lease, vec![key_value_write("k", "first")])
+            .await
+            .unwrap();
         for node in &nodes {
             wait_until("every node can reach the holder", async || {
-                node.coordinator().request_holder(SENDER, b"who ".to_vec()).await
+                node.coordinator().send_request_to_lease_holder(SENDER, b"who ".to_vec()).await
                     == Ok(format!("who {index}").into_bytes())
             })
             .await;
@@ -122,17 +136,17 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
         let next = holder(&offers).unwrap();
         let new_lease = wait_for_lease(&mut offers[next]).await;
 
-        assert!(new_lease.handover_count() > lease.handover_count());
+        assert!(new_lease.lease_handover_count() > lease.lease_handover_count());
         assert_eq!(nodes[next].coordinator().get(b"k").unwrap(), Some(b"first".to_vec()));
         assert_eq!(
-            nodes[next].coordinator().write_with_lease(&lease, vec![put_write("k", "late")]).await,
+            nodes[next].coordinator().write_with_lease(&lease, vec![key_value_write("k", "late")]).await,
             Err(LeaseWriteError::Lost)
         );
         assert_eq!(participants[next].borrow().len(), 2);
 
-        // When the holder withdraws its offer, the lease passes to the only remaining participant
-        // immediately.
-        nodes[next].coordinator().withdraw_offer(SENDER).await.unwrap();
+        // When the holder stops being a candidate for the lease, the lease passes to the only
+        // remaining candidate immediately.
+        nodes[next].coordinator().withdraw_lease_offer(SENDER).await.unwrap();
         wait_for_lease(&mut offers[1 - next]).await;
         for node in nodes {
             node.shutdown().await.unwrap();
@@ -167,14 +181,18 @@ fn holder_keeps_its_lease_while_it_is_live() {
 
     let after_failure = first.reassign_leases(|id| id != node(1), always).unwrap();
     assert_eq!(after_failure.leases["a"], LeaseHolder { node: node(2), incarnation: 20, handover_count: 2 });
-    assert_eq!(after_failure.participants("a"), [Participant { node: node(2), incarnation: 20, since: 5 }]);
+    assert_eq!(
+        after_failure.lease_candidates("a"),
+        [Participant { node: node(2), incarnation: 20, since: 5 }]
+    );
 
-    // With no live node, the old holder is kept to preserve the handover count.
+    // With no live node, the lease keeps its old holder, so that its count of handovers is
+    // preserved.
     assert_eq!(first.reassign_leases(|_| false, always).unwrap().leases, first.leases);
 
     let removed = first.reassign_leases(always, |id| id != node(1)).unwrap();
     assert_eq!(removed.presence.len(), 1);
-    let command = removed.command_to_update_from(&first);
+    let command = removed.build_conditional_update(&first);
     assert_eq!((command.conditions.len(), command.writes.len()), (3, 3));
 
     for holder in first.leases.values() {

@@ -11,10 +11,11 @@
 
 use std::path::PathBuf;
 
-use super::{DataDir, MembershipState, write_synced};
+use super::{DataDir, MembershipState, replace_file_durably};
 use crate::ReplicationError;
 
-/// A part of the data directory that can be quarantined as a whole.
+/// A subdirectory of the data directory (the WAL or the database) that can be quarantined as a
+/// whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DataDirPart {
     Log,
@@ -54,7 +55,7 @@ impl DataDir {
         let lines: Vec<&str> =
             std::iter::once(first).chain(peers.addresses.iter().map(String::as_str)).collect();
         let path = self.dir.join("OTHERS");
-        write_synced(&self.dir, &path, (lines.join("\n") + "\n").as_bytes())
+        replace_file_durably(&self.dir, &path, (lines.join("\n") + "\n").as_bytes())
             .map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 
@@ -78,25 +79,26 @@ impl DataDir {
     /// Records that the WAL or the database is corrupt, so that the next start continues without
     /// it.
     pub(crate) fn record_corruption(&self, part: DataDirPart, reason: &str) -> Result<(), ReplicationError> {
-        let mut lines = self.read_corrupt_parts()?;
+        let mut lines = self.read_corruption_records()?;
         lines.retain(|(name, ..)| name != part.dir_name());
         lines.push((part.dir_name().to_owned(), false, reason.replace('\n', " ")));
-        self.write_corrupt_parts(&lines)
+        self.write_corruption_records(&lines)
     }
 
-    /// Moves the corrupt parts to `damaged/`. Must be called before the WAL and the database are
-    /// opened.
-    pub(crate) fn move_corrupt_parts_aside(&self) -> Result<(), ReplicationError> {
-        let mut lines = self.read_corrupt_parts()?;
+    /// Moves the WAL or the database to `damaged/` if it is recorded as corrupt. Must be called
+    /// before either is opened.
+    pub(crate) fn quarantine_corrupt_directories(&self) -> Result<(), ReplicationError> {
+        let mut lines = self.read_corruption_records()?;
         let aside_dir = self.dir.join("damaged");
         for (part, moved, reason) in lines.iter_mut().filter(|(_, moved, _)| !moved) {
             let from = self.dir.join(&*part);
             let to = aside_dir.join(&*part);
             let result = std::fs::create_dir_all(&aside_dir).and_then(|()| {
                 if to.try_exists()? {
-                    // `damaged/` already holds this part, so keep that one and delete the source.
-                    // Either it is from an earlier corruption and is worth more than the data
-                    // written since, or this same part was moved and the move was not recorded.
+                    // `damaged/` already holds a directory of this name, so keep that one and
+                    // delete `from`. Either it is from an earlier corruption and is worth more than
+                    // the data written since, or this same directory was moved and the move was not
+                    // recorded.
                     remove_if_exists(&from)
                 } else {
                     std::fs::rename(&from, &to)
@@ -108,18 +110,19 @@ impl DataDir {
             *moved = true;
         }
 
-        if lines.is_empty() { Ok(()) } else { self.write_corrupt_parts(&lines) }
+        if lines.is_empty() { Ok(()) } else { self.write_corruption_records(&lines) }
     }
 
     /// Describes the recorded corruption for operators. Returns `None` after
     /// [`DataDir::clear_corruption`].
     pub(crate) fn corruption_reason(&self) -> Result<Option<String>, ReplicationError> {
         let reasons: Vec<String> =
-            self.read_corrupt_parts()?.into_iter().map(|(.., reason)| reason).collect();
+            self.read_corruption_records()?.into_iter().map(|(.., reason)| reason).collect();
         Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
     }
 
-    /// Deletes the record of corrupt parts, once this node has new replicas.
+    /// Deletes the DAMAGED file, which records a corrupt WAL or database, once this node has new
+    /// replicas.
     pub(crate) fn clear_corruption(&self) -> Result<(), ReplicationError> {
         let path = self.dir.join("DAMAGED");
         remove_if_exists(&path).map_err(ReplicationError::io(path.display().to_string(), "remove"))
@@ -127,11 +130,11 @@ impl DataDir {
 
     /// Deletes the `damaged/` directory with the corrupt WAL or database that was moved aside, if
     /// it exists.
-    pub(crate) fn delete_corrupt_parts(&self) -> std::io::Result<()> {
+    pub(crate) fn delete_quarantined_directories(&self) -> std::io::Result<()> {
         remove_if_exists(&self.dir.join("damaged"))
     }
 
-    fn read_corrupt_parts(&self) -> Result<Vec<CorruptPart>, ReplicationError> {
+    fn read_corruption_records(&self) -> Result<Vec<CorruptPart>, ReplicationError> {
         let path = self.dir.join("DAMAGED");
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -145,13 +148,13 @@ impl DataDir {
         Ok(text.lines().filter_map(parse_line).collect())
     }
 
-    fn write_corrupt_parts(&self, lines: &[CorruptPart]) -> Result<(), ReplicationError> {
+    fn write_corruption_records(&self, lines: &[CorruptPart]) -> Result<(), ReplicationError> {
         let path = self.dir.join("DAMAGED");
         let format_line = |(part, moved, reason): &CorruptPart| {
             format!("{part} {} {reason}\n", if *moved { "moved" } else { "here" })
         };
         let text: String = lines.iter().map(format_line).collect();
-        write_synced(&self.dir, &path, text.as_bytes())
+        replace_file_durably(&self.dir, &path, text.as_bytes())
             .map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 }
@@ -170,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn corrupt_part_is_moved_aside_once_and_the_first_one_is_kept() {
+    fn corrupt_database_is_quarantined_once_and_the_first_quarantined_copy_is_kept() {
         let temp = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(temp.path(), None).unwrap();
         let corrupt = ReplicationError::Corrupt { group: "g".into(), reason: "gone".into() };
@@ -184,32 +187,32 @@ mod tests {
             data_dir.can_rebuild_from_peers(&corrupt)
                 && !data_dir.can_rebuild_from_peers(&ReplicationError::Meta("x".into()))
         );
-        data_dir.move_corrupt_parts_aside().unwrap();
+        data_dir.quarantine_corrupt_directories().unwrap();
         assert_eq!(data_dir.corruption_reason().unwrap(), None);
 
         let write_db_file = |text: &str| {
-            std::fs::create_dir_all(data_dir.store_dir()).unwrap();
-            std::fs::write(data_dir.store_dir().join("file"), text).unwrap();
+            std::fs::create_dir_all(data_dir.database_dir()).unwrap();
+            std::fs::write(data_dir.database_dir().join("file"), text).unwrap();
         };
         let read_moved_file = || std::fs::read_to_string(temp.path().join("damaged/db/file")).unwrap();
         for (text, reason) in [("first", "a bit\nflipped"), ("second", "another one")] {
             write_db_file(text);
             data_dir.record_corruption(DataDirPart::Database, reason).unwrap();
-            data_dir.move_corrupt_parts_aside().unwrap();
-            assert!(!data_dir.store_dir().try_exists().unwrap());
+            data_dir.quarantine_corrupt_directories().unwrap();
+            assert!(!data_dir.database_dir().try_exists().unwrap());
             assert_eq!(read_moved_file(), "first");
             // A new database in place of the corrupt one is not moved.
             write_db_file("new");
-            data_dir.move_corrupt_parts_aside().unwrap();
-            assert!(data_dir.store_dir().try_exists().unwrap());
+            data_dir.quarantine_corrupt_directories().unwrap();
+            assert!(data_dir.database_dir().try_exists().unwrap());
         }
 
         data_dir.record_corruption(DataDirPart::Log, "torn").unwrap();
         assert_eq!(data_dir.corruption_reason().unwrap().as_deref(), Some("another one; torn"));
         data_dir.clear_corruption().unwrap();
         assert_eq!(data_dir.corruption_reason().unwrap(), None);
-        data_dir.delete_corrupt_parts().unwrap();
-        data_dir.delete_corrupt_parts().unwrap();
+        data_dir.delete_quarantined_directories().unwrap();
+        data_dir.delete_quarantined_directories().unwrap();
         assert!(!temp.path().join("damaged").try_exists().unwrap());
     }
 }

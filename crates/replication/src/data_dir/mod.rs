@@ -32,16 +32,16 @@ mod node_file;
 pub(crate) mod secret;
 
 use node_file::{OLD_FORMAT, creation_time_ns, read_node_file, write_node_file};
-pub(crate) use node_file::{write_identity, write_synced};
+pub(crate) use node_file::{replace_file_durably, write_identity};
 
 /// The cluster name if none is configured.
 const DEFAULT_CLUSTER_NAME: &str = "isobar";
 
-/// The size of the reserve file. It lets the directory be opened on a full disk, because opening
-/// the database writes a little.
+/// The size of the `RESERVE` file, a placeholder that is deleted to free space. It lets the data
+/// directory be opened on a full disk, because opening the database writes a little.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// The free disk space in bytes below which the reserve file is deleted when the directory is
-/// opened.
+/// The free disk space in bytes below which the placeholder file `RESERVE` is deleted when the data
+/// directory is opened.
 const OPENING_BYTES: u64 = 16 << 20;
 
 /// A marker file that exists while the directory is being recovered as a separate cluster.
@@ -64,7 +64,7 @@ pub struct Identity {
 
 impl Identity {
     /// Returns the id of this node's replica of the meta group, once it has been assigned one.
-    pub(crate) fn meta_replica(&self) -> Option<u64> {
+    pub(crate) fn meta_group_replica_id(&self) -> Option<u64> {
         match &self.membership {
             MembershipState::Empty => None,
             MembershipState::Bootstrapping(agreement) => {
@@ -128,7 +128,7 @@ impl DataDir {
     /// to another cluster or a newer version, or holds Prometheus blocks.
     pub fn open(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
         if dir.join(RESTORING).is_dir() {
-            return Err(rejection_error(
+            return Err(data_dir_rejected_error(
                 dir,
                 "a restore into it is incomplete; run `isobar tsdb restore` again",
             ));
@@ -136,14 +136,14 @@ impl DataDir {
         if is_recovering(dir)? {
             let reason =
                 "its conversion to a separate cluster was interrupted; run `isobar cluster recover` again";
-            return Err(rejection_error(dir, reason));
+            return Err(data_dir_rejected_error(dir, reason));
         }
         Self::lock_and_load(dir, cluster_name)
     }
 
     /// Like [`DataDir::open`], but first deletes the contents of `dir`, which belonged to a
     /// stateless node.
-    pub(crate) fn open_emptied(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
+    pub(crate) fn wipe_and_open(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
         let io_error = || ReplicationError::io(dir.display().to_string(), "empty");
         std::fs::create_dir_all(dir).map_err(io_error())?;
         let lock = lock_dir(dir)?;
@@ -165,7 +165,7 @@ impl DataDir {
     pub(crate) fn open_to_recover(dir: &Path) -> Result<Self, ReplicationError> {
         let node = dir.join("NODE");
         if !node.try_exists().map_err(ReplicationError::io(node.display().to_string(), "check existence"))? {
-            return Err(rejection_error(dir, "no node has ever run on it"));
+            return Err(data_dir_rejected_error(dir, "no node has ever run on it"));
         }
         Self::lock_and_load(dir, None)
     }
@@ -176,7 +176,7 @@ impl DataDir {
         reject_prometheus_dir(dir)?;
         restrict_to_owner(dir)?;
         let lock = lock_dir(dir)?;
-        release_reserve(dir)?;
+        delete_reserve_file_if_disk_full(dir)?;
 
         let (identity, history, format) = match read_node_file(dir)? {
             Some((stored, history, format)) => {
@@ -217,17 +217,17 @@ impl DataDir {
         self.node_file.lock().0.clone()
     }
 
-    /// Returns the data directory's age counter and whether the directory is a copy that is not yet
-    /// confirmed as the latest state.
-    pub(crate) fn history(&self) -> DataDirHistory {
+    /// Returns the data directory's logical age (a counter that grows while the node runs), and
+    /// whether the directory was copied and may therefore be stale.
+    pub(crate) fn age_and_copy_flag(&self) -> DataDirHistory {
         self.node_file.lock().1
     }
 
     /// Durably records this node's membership state.
     pub(crate) fn set_membership_state(&self, state: MembershipState) -> Result<(), ReplicationError> {
         self.update_node_file(|(identity, history, _)| {
-            // Clear the copy flag of a node that had no cluster yet: it has acknowledged nothing
-            // that a stale copy could have lost.
+            // If the node had no cluster yet, stop treating its data directory as a possibly stale
+            // copy: it has acknowledged nothing that the copy could lack.
             history.is_copy &= identity.membership != MembershipState::Empty;
             identity.membership = state;
         })
@@ -239,8 +239,8 @@ impl DataDir {
     }
 
     /// Returns the error that rejects this directory for `reason`.
-    pub(crate) fn rejection_error(&self, reason: &str) -> ReplicationError {
-        rejection_error(&self.dir, reason)
+    pub(crate) fn data_dir_rejected_error(&self, reason: &str) -> ReplicationError {
+        data_dir_rejected_error(&self.dir, reason)
     }
 
     /// Returns whether the directory is being recovered as a separate cluster.
@@ -253,15 +253,16 @@ impl DataDir {
     pub(crate) fn set_recovering(&self, recovering: bool) -> Result<(), ReplicationError> {
         let path = self.dir.join(RECOVERING);
         let result = if recovering {
-            write_synced(&self.dir, &path, b"")
+            replace_file_durably(&self.dir, &path, b"")
         } else {
             std::fs::remove_file(&path).and_then(|()| File::open(&self.dir)?.sync_all())
         };
         result.map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 
-    /// Durably records the data directory's age counter and copy flag in the NODE file.
-    pub(crate) fn set_history(&self, history: DataDirHistory) -> Result<(), ReplicationError> {
+    /// Durably records in the NODE file the data directory's logical age, and whether it is a
+    /// possibly stale copy.
+    pub(crate) fn set_age_and_copy_flag(&self, history: DataDirHistory) -> Result<(), ReplicationError> {
         self.update_node_file(|contents| contents.1 = history)
     }
 
@@ -295,17 +296,17 @@ impl DataDir {
     }
 
     /// Returns the directory of the storage database.
-    pub fn store_dir(&self) -> PathBuf {
+    pub fn database_dir(&self) -> PathBuf {
         self.dir.join("db")
     }
 
     /// Returns the directory for the snapshot that `replica` fetches from a peer.
-    pub(crate) fn incoming_dir(&self, replica: u64) -> PathBuf {
+    pub(crate) fn incoming_snapshot_dir(&self, replica: u64) -> PathBuf {
         self.dir.join("incoming").join(format!("{replica:016x}"))
     }
 
     /// Returns the directory for the data that is to replace the corrupt data of a shard.
-    pub(crate) fn repair_dir(&self, shard: model::ShardId) -> PathBuf {
+    pub(crate) fn shard_repair_dir(&self, shard: model::ShardId) -> PathBuf {
         self.dir.join("incoming").join(format!("repair-{shard}"))
     }
 
@@ -363,8 +364,8 @@ pub(crate) fn remove_partial_snapshots(dir: &Path) -> Result<(), ReplicationErro
     Ok(())
 }
 
-/// Deletes the reserve file if the file system is nearly full.
-pub(crate) fn release_reserve(dir: &Path) -> Result<(), ReplicationError> {
+/// Deletes the placeholder file `RESERVE` to free space if the file system is nearly full.
+pub(crate) fn delete_reserve_file_if_disk_full(dir: &Path) -> Result<(), ReplicationError> {
     let dir_name = || dir.display().to_string();
     let stat = rustix::fs::statvfs(dir)
         .map_err(|error| ReplicationError::io(dir_name(), "get free space")(error.into()))?;
@@ -381,7 +382,7 @@ pub(crate) fn release_reserve(dir: &Path) -> Result<(), ReplicationError> {
 
 /// Creates the reserve file, which holds space for a start on a full disk, if it is missing and the
 /// `free` bytes of the disk are enough for it.
-pub(crate) fn ensure_reserve(dir: &Path, free: u64, is_small_disk: bool) -> std::io::Result<()> {
+pub(crate) fn ensure_disk_reserve_file(dir: &Path, free: u64, is_small_disk: bool) -> std::io::Result<()> {
     let bytes = if is_small_disk { OPENING_BYTES } else { RESERVE_BYTES };
     if free < 2 * RESERVE_BYTES {
         return Ok(());
@@ -407,7 +408,7 @@ fn is_recovering(dir: &Path) -> Result<bool, ReplicationError> {
     path.try_exists().map_err(ReplicationError::io(path.display().to_string(), "check existence"))
 }
 
-pub(crate) fn rejection_error(dir: &Path, reason: impl Into<String>) -> ReplicationError {
+pub(crate) fn data_dir_rejected_error(dir: &Path, reason: impl Into<String>) -> ReplicationError {
     ReplicationError::Rejected { dir: dir.display().to_string(), reason: reason.into() }
 }
 
@@ -438,7 +439,7 @@ pub(crate) fn lock_dir(dir: &Path) -> Result<DirectoryLock, ReplicationError> {
     let file = file.map_err(ReplicationError::io(file_name(), "open"))?;
     match file.try_lock() {
         Ok(()) => Ok(DirectoryLock(file)),
-        Err(std::fs::TryLockError::WouldBlock) => Err(rejection_error(
+        Err(std::fs::TryLockError::WouldBlock) => Err(data_dir_rejected_error(
             dir,
             "another process uses it; stop that process, or give each its own --storage.tsdb.path",
         )),
@@ -478,7 +479,7 @@ pub fn reject_prometheus_dir(dir: &Path) -> Result<(), ReplicationError> {
     } else {
         "it holds a Prometheus WAL".into()
     };
-    Err(rejection_error(
+    Err(data_dir_rejected_error(
         dir,
         format!(
             "{contents}, which Isobar cannot use in place. Start the node with an empty directory \
@@ -505,7 +506,7 @@ fn reject_data_without_node_file(dir: &Path) -> Result<(), ReplicationError> {
         let path = dir.join(part);
         let has_entries = std::fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
         if has_entries {
-            return Err(rejection_error(
+            return Err(data_dir_rejected_error(
                 dir,
                 format!("it holds {part}/ but no NODE file; restore the NODE file from a backup"),
             ));
@@ -525,7 +526,7 @@ fn reconcile_cluster_name(
     }
     if stored.has_configured_name {
         let name = &stored.cluster_name;
-        return Err(rejection_error(
+        return Err(data_dir_rejected_error(
             dir,
             format!("it belongs to cluster {name:?}, not {configured:?} (--cluster.name)"),
         ));
@@ -584,11 +585,11 @@ mod tests {
     }
 
     #[test]
-    fn copied_dir_stays_flagged_until_confirmed() {
+    fn copied_data_dir_stays_marked_as_a_copy_across_restarts() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a");
         let copy = temp.path().join("b");
-        let history = |dir: &Path| DataDir::open(dir, None).unwrap().history();
+        let history = |dir: &Path| DataDir::open(dir, None).unwrap().age_and_copy_flag();
         assert_eq!(history(&dir), DataDirHistory { age: 1, is_copy: false });
         assert_eq!(history(&dir), DataDirHistory { age: 2, is_copy: false });
 
@@ -604,7 +605,10 @@ mod tests {
             "a restart does not clear the flag"
         );
 
-        DataDir::open(&copy, None).unwrap().set_history(DataDirHistory { age: 9, is_copy: false }).unwrap();
+        DataDir::open(&copy, None)
+            .unwrap()
+            .set_age_and_copy_flag(DataDirHistory { age: 9, is_copy: false })
+            .unwrap();
         assert_eq!(history(&copy), DataDirHistory { age: 10, is_copy: false });
 
         // A renamed directory is not a copy.

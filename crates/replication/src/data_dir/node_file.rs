@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use model::NodeId;
 
-use super::{BootstrapAgreement, DataDirHistory, Identity, MembershipState, rejection_error};
+use super::{BootstrapAgreement, DataDirHistory, Identity, MembershipState, data_dir_rejected_error};
 use crate::ReplicationError;
 use crate::config::DATA_FORMAT;
 use crate::meta::members::Member;
@@ -36,7 +36,7 @@ pub(super) fn write_node_file(
     format: u32,
 ) -> Result<(), ReplicationError> {
     let path = dir.join("NODE");
-    let written = write_synced_with(dir, &path, |file| {
+    let written = replace_file_durably_with(dir, &path, |file| {
         let created_ns = creation_time_ns(file)?;
         Ok(encode_identity(identity, history, created_ns, format).into_bytes())
     });
@@ -81,12 +81,12 @@ fn encode_identity(identity: &Identity, history: DataDirHistory, created_ns: u12
 }
 
 /// Atomically and durably replaces the file `path` in `dir` with `bytes`.
-pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    write_synced_with(dir, path, |_| Ok(bytes.to_vec()))
+pub(crate) fn replace_file_durably(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    replace_file_durably_with(dir, path, |_| Ok(bytes.to_vec()))
 }
 
-/// Like [`write_synced`], but `contents` computes the bytes from the new, still empty file.
-fn write_synced_with(
+/// Like [`replace_file_durably`], but `contents` computes the bytes from the new, still empty file.
+fn replace_file_durably_with(
     dir: &Path,
     path: &Path,
     contents: impl FnOnce(&File) -> std::io::Result<Vec<u8>>,
@@ -112,16 +112,16 @@ pub(super) fn read_node_file(
     let created_ns = match read {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-            return Err(rejection_error(dir, "its NODE file is corrupt; restore it from a backup"));
+            return Err(data_dir_rejected_error(dir, "its NODE file is corrupt; restore it from a backup"));
         }
         Err(error) => return Err(ReplicationError::io(path.display().to_string(), "read")(error)),
         Ok(created_ns) => created_ns,
     };
 
-    let identity = decode_identity(&text).map_err(|reason| rejection_error(dir, reason))?;
+    let identity = decode_identity(&text).map_err(|reason| data_dir_rejected_error(dir, reason))?;
 
-    // The `born`, `age` and `copied` lines are optional, because earlier versions did not write
-    // them.
+    // The NODE file's lines `born` (its creation time), `age` and `copied` are optional, because
+    // earlier versions did not write them.
     let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
     let recorded_ns: u128 = value("born").and_then(|text| text.parse().ok()).unwrap_or(0);
     let history = DataDirHistory {

@@ -19,7 +19,7 @@ const BUDGET_VALIDITY: Duration = Duration::from_secs(5);
 
 /// Returns whether the size limit in the cluster's settings deletes nothing that the current limit,
 /// `in_force`, keeps. Returns false if a node does not report its size.
-pub(super) async fn new_limit_deletes_nothing(
+pub(super) async fn new_size_limit_deletes_no_data(
     local: &LocalShards,
     cluster: &Cluster,
     in_force: SizeLimit,
@@ -40,7 +40,7 @@ pub(super) async fn new_limit_deletes_nothing(
         return true;
     }
 
-    let Some(space) = placement::collect_layout(local, cluster).await.0.space else { return false };
+    let Some(space) = placement::collect_replica_layout(local, cluster).await.0.space else { return false };
     cluster.storage_members().all(|(node, _)| {
         space.nodes.get(&node).is_some_and(|node| node.limit.is_none_or(|limit| node.used <= limit))
     })
@@ -51,14 +51,14 @@ pub(super) async fn new_limit_deletes_nothing(
 #[derive(Debug, Default)]
 pub(crate) struct ImportBudget {
     bytes: u64,
-    /// The monotonic time at which the budget expires.
+    /// The monotonic time at which the import budget expires and must be recomputed.
     valid_until: Duration,
 }
 
 impl ImportBudget {
     /// Reserves `bytes` of the import budget. Returns `None` on success, or the reason why the
     /// import is rejected.
-    pub(crate) async fn try_reserve(
+    pub(crate) async fn try_reserve_import_bytes(
         &mut self,
         local: &LocalShards,
         bytes: u64,
@@ -70,7 +70,7 @@ impl ImportBudget {
             return Ok(None);
         }
         if limit == SizeLimit::None {
-            return record_import(context).await.map(|()| None);
+            return mark_import_running_in_retention_state(context).await.map(|()| None);
         }
 
         if bytes > self.bytes || context.clock.monotonic_time() >= self.valid_until {
@@ -80,7 +80,7 @@ impl ImportBudget {
                 valid_until: context.clock.monotonic_time() + BUDGET_VALIDITY,
             };
             if bytes > available_bytes {
-                if retention_record::load_record(context)
+                if retention_record::load_retention_record(context)
                     .is_none_or(|(_, state)| state.limit.next != limit && !state.is_limit_suspended)
                 {
                     return Err(Failure::unavailable(
@@ -99,7 +99,7 @@ impl ImportBudget {
                 return Ok(Some(reason));
             }
         }
-        record_import(context).await?;
+        mark_import_running_in_retention_state(context).await?;
         self.bytes -= bytes;
         Ok(None)
     }
@@ -107,10 +107,12 @@ impl ImportBudget {
 
 /// Records in the retention state that an import is running, so that the imported data does not
 /// make the size limit delete anything.
-async fn record_import(context: &Context) -> Result<(), Failure> {
+async fn mark_import_running_in_retention_state(context: &Context) -> Result<(), Failure> {
     let unavailable = || Failure::unavailable("the retention record is being updated", RETRY_AFTER);
-    let (record, mut state) = retention_record::load_record(context).ok_or_else(unavailable)?;
-    if state.record_import() && !retention_record::replace_record(context, Some(record), &state).await? {
+    let (record, mut state) = retention_record::load_retention_record(context).ok_or_else(unavailable)?;
+    if state.record_last_import_time()
+        && !retention_record::compare_and_swap_retention_record(context, Some(record), &state).await?
+    {
         return Err(unavailable());
     }
     Ok(())
@@ -121,7 +123,7 @@ async fn record_import(context: &Context) -> Result<(), Failure> {
 async fn fullest_node(local: &LocalShards, cluster: &Cluster) -> Result<(u64, NodeId), Failure> {
     let unknown =
         || Failure::unavailable("the sizes of some shards or disks are not known at the moment", RETRY_AFTER);
-    let space = placement::collect_layout(local, cluster).await.0.space.ok_or_else(unknown)?;
+    let space = placement::collect_replica_layout(local, cluster).await.0.space.ok_or_else(unknown)?;
     let lowest_limit = space.nodes.values().filter_map(|node| node.limit).min();
 
     let available_on = |node: NodeId| {

@@ -30,7 +30,7 @@ pub(super) struct ShrunkDisk {
 }
 
 impl ShrunkDisk {
-    pub(super) fn waited_ms(&self, context: &Context) -> i64 {
+    pub(super) fn ms_since_disk_shrank(&self, context: &Context) -> i64 {
         duration_ms(context.clock.monotonic_time().saturating_sub(self.since))
     }
 }
@@ -41,14 +41,14 @@ pub(crate) struct DiskSize(Mutex<Option<ShrunkDisk>>);
 
 impl DiskSize {
     /// Returns the reduction of the disk size that is waiting for the retention delay, if any.
-    pub(super) fn pending_shrink(&self) -> Option<ShrunkDisk> {
+    pub(super) fn pending_disk_shrink(&self) -> Option<ShrunkDisk> {
         *self.0.lock()
     }
 
     /// Converts the size limit `limit` to bytes for this node, which has `used` bytes of data. The
     /// previous disk size applies while a reduction that would delete data waits for the retention
     /// delay.
-    pub(super) async fn limit_bytes(
+    pub(super) async fn resolve_size_limit_to_bytes(
         &self,
         local: &LocalShards,
         limit: SizeLimit,
@@ -68,17 +68,18 @@ impl DiskSize {
 
         if has_changed && bytes < previous_bytes {
             let cluster = context.cluster_state()?;
-            // Keep the previous disk size for now, because `used` excludes the replicas that are
-            // still starting or being transferred.
+            // Keep the previous disk size for now, because the byte count `used` excludes the
+            // replicas that are still starting or being transferred.
             if local.ready_shards().len() < cluster.replicas_on(context.node).len() {
                 return Ok(limit.to_bytes(previous_bytes));
             }
 
-            let since =
-                self.pending_shrink().map_or_else(|| context.clock.monotonic_time(), |shrunk| shrunk.since);
+            let since = self
+                .pending_disk_shrink()
+                .map_or_else(|| context.clock.monotonic_time(), |shrunk| shrunk.since);
             let shrunk = ShrunkDisk { previous_bytes, bytes, since };
             let would_delete = limit.to_bytes(bytes).is_some_and(|limit| used > limit);
-            if would_delete && shrunk.waited_ms(context) < cluster.settings.retention_delay_ms() {
+            if would_delete && shrunk.ms_since_disk_shrank(context) < cluster.settings.retention_delay_ms() {
                 *self.0.lock() = Some(shrunk);
                 return Ok(limit.to_bytes(previous_bytes));
             }
@@ -86,7 +87,7 @@ impl DiskSize {
 
         if has_changed {
             let writes = vec![MetaWrite::Put { key, value: bytes.to_le_bytes().to_vec() }];
-            context.commit_command(&Command { conditions: Vec::new(), writes }).await?;
+            context.commit_meta_command(&Command { conditions: Vec::new(), writes }).await?;
         }
         *self.0.lock() = None;
         Ok(limit.to_bytes(bytes))

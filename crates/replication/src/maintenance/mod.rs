@@ -48,14 +48,15 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 /// clock that is ahead. Series that have ended are evicted regardless.
 const IDLE_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// The unflushed bytes per series, about fifty samples, above which a flush is worth the cost of
-/// writing the open rows.
+/// writing the head's samples that are not in chunks yet.
 const FLUSH_BYTES_PER_SERIES: u64 = 200;
-/// The lowest flush threshold. A smaller flush is not worth the files that it creates.
+/// The lower bound of the number of unflushed bytes that triggers a flush. A smaller flush is not
+/// worth the files that it creates.
 const MIN_FLUSH_BYTES: u64 = 16 << 20;
 /// The number of bytes that one step of background compaction processes.
 const STEP_BYTES: u64 = 4 << 20;
-/// The size in bytes of replaced pages from which their disk space is reclaimed even while more
-/// days wait to be sealed.
+/// Once the storage pages that compaction has replaced reach this many bytes, their disk space is
+/// reclaimed, even if more day files are waiting to be written.
 const RECLAIM_BYTES: u64 = 128 << 20;
 /// The maximum number of series evicted from the head by one log entry.
 const EVICT_LIMIT: usize = 10_000;
@@ -86,7 +87,7 @@ struct StopSignal {
 }
 
 impl StopSignal {
-    fn trigger(&self) {
+    fn signal_stop(&self) {
         *self.stopped.lock() = true;
         self.changed.notify_all();
         self.cancellation.cancel();
@@ -125,16 +126,16 @@ impl MaintenanceTasks {
             Ok(())
         };
 
-        spawn("disk-guard", run_disk_guard_loop)?;
-        spawn("seal", run_seal_loop)?;
-        spawn("flush", run_flush_loop)?;
-        spawn("background", run_background_work)?;
+        spawn("disk-guard", run_disk_and_status_monitor_loop)?;
+        spawn("seal", run_chunk_sealing_loop)?;
+        spawn("flush", run_shard_flush_loop)?;
+        spawn("background", run_retention_eviction_compaction_loop)?;
         Ok(Self { stop, threads: Mutex::new(threads) })
     }
 
     /// Stops the maintenance threads at their next step and waits for them to exit.
     pub(crate) fn stop(&self) {
-        self.stop.trigger();
+        self.stop.signal_stop();
         for thread in self.threads.lock().drain(..) {
             thread.thread().unpark();
             if thread.join().is_err() {
@@ -144,20 +145,23 @@ impl MaintenanceTasks {
     }
 }
 
-/// Runs the thread that seals tiles into pages, which keeps that work off the write path. A new
-/// shard starts using this thread at the loop's next iteration.
-fn run_seal_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
+/// Runs the thread that seals tiles (recent samples in the head) into storage pages, which keeps
+/// that work off the write path. A new shard starts using this thread at the loop's next iteration.
+fn run_chunk_sealing_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
     while !stop.wait_for_stop(Duration::ZERO) {
-        local.ready_shards().into_iter().for_each(|(_, handle)| handle.shard.seal_on_this_thread());
+        local
+            .ready_shards()
+            .into_iter()
+            .for_each(|(_, handle)| handle.shard.encode_head_pages_as_dedicated_thread());
         std::thread::park_timeout(CHECK_INTERVAL);
     }
 }
 
-fn run_disk_guard_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
+fn run_disk_and_status_monitor_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
     let context = &local.context;
     loop {
         if context.store.take_disk_space_exhausted_flag() {
-            context.disk_guard.release_reserve();
+            context.disk_guard.release_reserved_disk_space();
         }
         context.disk_guard.refresh_disk_usage(context.log.available_bytes());
         context.store.set_disk_space(context.disk_guard.usable_bytes(), context.disk_guard.free_bytes());
@@ -179,7 +183,7 @@ fn run_disk_guard_loop(local: &LocalShards, stop: &StopSignal, _runtime: &Handle
 
 /// Runs the thread that flushes shards, based on the age and size of their unflushed data, their
 /// number of out-of-order samples, and the size of the WAL.
-fn run_flush_loop(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
+fn run_shard_flush_loop(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
     let mut scheduler = FlushScheduler::default();
     while !stop.wait_for_stop(CHECK_INTERVAL) {
         scheduler.flush_due_groups(&local.context, runtime, &|| stop.wait_for_stop(Duration::ZERO));
@@ -216,8 +220,8 @@ impl FlushScheduler {
         let mut total = 0;
         let mut series = 0;
         for (id, group) in shards {
-            let Target::Shard(shard) = group.apply_target() else { continue };
-            let stats = shard.flush_stats();
+            let Target::Shard(shard) = group.state_machine() else { continue };
+            let stats = shard.unflushed_data_stats();
             if stats.entries == 0 {
                 self.shards_dirty_since.remove(&id);
                 continue;
@@ -267,7 +271,7 @@ impl FlushScheduler {
             let keep = context.config.log_bytes / 2;
             pinning_groups = context
                 .log
-                .retention_by_group()
+                .retained_segments_by_raft_group()
                 .into_iter()
                 .filter(|h| h.retained_bytes > keep && !catching_up.contains(&h.group.0))
                 .map(|h| h.group.0)
@@ -290,8 +294,8 @@ impl FlushScheduler {
             return;
         }
 
-        let is_meta_dirty =
-            context.store.meta_table().applied_mark().0 != context.store.meta_table().durable_mark().0;
+        let is_meta_dirty = context.store.meta_table().applied_index_and_raft_state().0
+            != context.store.meta_table().durable_index_and_raft_state().0;
         if is_meta_dirty {
             let dirty_since = *self.meta_dirty_since.get_or_insert(now);
             meta_due |= now.saturating_sub(dirty_since) >= context.config.flush_age;
@@ -307,7 +311,7 @@ impl FlushScheduler {
         // Also purge the logs of groups that were not flushed: a lagging member may have caught up
         // since the last purge, or the WAL may have become too large.
         for group in context.groups.read().values() {
-            spawn_purge(group, pinning_groups.contains(&group.id.0), runtime);
+            spawn_raft_log_purge(group, pinning_groups.contains(&group.id.0), runtime);
         }
     }
 }
@@ -328,14 +332,14 @@ fn for_each_parallel<T: Sync>(context: &Context, items: &[T], work: impl Fn(&T) 
 }
 
 fn flush_shard(context: &Context, group: &Arc<Group>, is_wal_too_large: bool, runtime: &Handle) {
-    let Target::Shard(shard) = group.apply_target() else { return };
+    let Target::Shard(shard) = group.state_machine() else { return };
     let started = context.clock.monotonic_time();
     match shard.flush() {
         Ok(_) => {
             context.metrics.flushes.inc();
             let elapsed = context.clock.monotonic_time().saturating_sub(started);
             context.metrics.flush_seconds.observe(elapsed.as_secs_f64());
-            spawn_purge(group, is_wal_too_large, runtime);
+            spawn_raft_log_purge(group, is_wal_too_large, runtime);
         }
         Err(error) => {
             context.metrics.flush_failures.inc();
@@ -346,7 +350,7 @@ fn flush_shard(context: &Context, group: &Arc<Group>, is_wal_too_large: bool, ru
 
 /// Purges the entries that the group no longer needs, in the background. If the WAL is too large,
 /// also purges entries that only lagging members need.
-fn spawn_purge(group: &Arc<Group>, is_wal_too_large: bool, runtime: &Handle) {
+fn spawn_raft_log_purge(group: &Arc<Group>, is_wal_too_large: bool, runtime: &Handle) {
     let group = Arc::clone(group);
     runtime.spawn(async move {
         if let Err(error) = group.purge_log_to_durable_index(is_wal_too_large).await {
@@ -371,7 +375,7 @@ impl JumpResistantClock {
 }
 
 /// Runs retention, series eviction and compaction at low priority, in small steps.
-fn run_background_work(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
+fn run_retention_eviction_compaction_loop(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
     let context = &local.context;
     // Best effort: without permission, the thread keeps its normal priority.
     let _ = rustix::process::setpriority_process(None, 10);
@@ -410,9 +414,9 @@ fn run_background_work(local: &LocalShards, stop: &StopSignal, runtime: &Handle)
             last_retention = Some(now);
             stop.block_on_until_stopped(runtime, tracker.apply_retention(local));
             if last_eviction == started {
-                // Close the days that ended while the node was down right away, instead of waiting
-                // for the first eviction.
-                stop.block_on_until_stopped(runtime, retire_sources(local));
+                // If a day ended while the node was down, close its tiles (recent samples in the
+                // head) right away, instead of waiting for the first series eviction.
+                stop.block_on_until_stopped(runtime, retire_targets_without_series(local));
             }
         }
 
@@ -435,7 +439,7 @@ fn run_background_work(local: &LocalShards, stop: &StopSignal, runtime: &Handle)
         let has_more = has_more.into_inner();
 
         if !stop.wait_for_stop(Duration::ZERO)
-            && let Err(error) = context.store.reclaim_space(if has_more { RECLAIM_BYTES } else { 0 })
+            && let Err(error) = context.store.reclaim_disk_space(if has_more { RECLAIM_BYTES } else { 0 })
         {
             tracing::error!(%error, "failed to free the disk space of sealed pages; will retry");
         }
@@ -469,9 +473,9 @@ fn run_compaction_step(shard: &storage::Shard, is_cleanup_due: bool) -> bool {
     has_more
 }
 
-/// Proposes to evict from the head the series that have ended at `now_ms`, and the idle series if
-/// `evict_idle` is set, in small log entries until none is left. Then retires the sources without
-/// series.
+/// Evicts from the head the series that have ended at `now_ms`, and the idle series if `evict_idle`
+/// is set, by proposing small Raft log entries until no such series is left. Then retires the
+/// targets that have no series left.
 async fn evict_series(local: &LocalShards, now_ms: i64, evict_idle: bool) {
     let context = &local.context;
     let idle_before =
@@ -488,7 +492,12 @@ async fn evict_series(local: &LocalShards, now_ms: i64, evict_idle: bool) {
 
         while let Some(term) = handle.group.leader_term() {
             let now = context.clock.now_ms();
-            let entry = handle.shard.plan_evict_idle_and_ended(idle_before, ended_before, EVICT_LIMIT, now);
+            let entry = handle.shard.build_evict_idle_and_stale_series_entry(
+                idle_before,
+                ended_before,
+                EVICT_LIMIT,
+                now,
+            );
             if entry.is_empty() || context.stopping.load(Ordering::Relaxed) {
                 break;
             }
@@ -500,15 +509,16 @@ async fn evict_series(local: &LocalShards, now_ms: i64, evict_idle: bool) {
         }
     }
 
-    retire_sources(local).await;
+    retire_targets_without_series(local).await;
 }
 
-/// Proposes to retire the sources without series, and to close the tiles of complete days.
-async fn retire_sources(local: &LocalShards) {
+/// Proposes Raft log entries that retire the sources (one per target) that have no series left, and
+/// close the tiles (recent samples in the head) of days that have ended.
+async fn retire_targets_without_series(local: &LocalShards) {
     let context = &local.context;
     for (id, handle) in local.ready_shards() {
         if let Some(term) = handle.group.leader_term().filter(|_| context.has_newest_format()) {
-            let entry = handle.shard.plan_source_retirement(EVICT_LIMIT, context.clock.now_ms());
+            let entry = handle.shard.build_retire_unused_targets_entry(EVICT_LIMIT, context.clock.now_ms());
             if !entry.is_empty()
                 && let Err(failure) = handle.propose_maintenance_entry(term, entry).await
             {
@@ -568,7 +578,7 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let stop = StopSignal::default();
         stop.block_on_until_stopped(runtime.handle(), async {
-            stop.trigger();
+            stop.signal_stop();
             std::future::pending().await
         });
         assert!(stop.wait_for_stop(Duration::MAX));

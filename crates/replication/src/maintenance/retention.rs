@@ -12,7 +12,7 @@ use std::time::Duration;
 use model::{Failure, ShardId, time};
 use storage::{SelectorTable, Shard};
 
-use super::retention_record::{self, RETENTION_KEY, load_record};
+use super::retention_record::{self, RETENTION_KEY, load_retention_record};
 use super::retention_state::{self, DAY_MS, JITTER_MS, RequestedRetention, RetentionState, day_number};
 use super::size_limit::SizeLimiter;
 use super::{cluster_size, retention_report};
@@ -24,7 +24,7 @@ use crate::shard::write::ShardHandle;
 
 /// How long a member may take to report its time.
 const CLOCK_RPC_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the retention record is stored when nothing significant has changed.
+/// How often the cluster's retention state is stored when nothing significant has changed.
 pub(crate) const PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The state that a node keeps between retention checks.
@@ -35,35 +35,36 @@ pub(super) struct RetentionTracker {
     leader_state: Option<(Vec<u8>, RetentionState)>,
     last_update: Duration,
     last_persisted: Duration,
-    /// For each shard that this node leads, the first retained day at the time when the shard's
-    /// head was last searched for expired samples. One search per day is enough, because older
+    /// For each shard that this node leads, the oldest unexpired day at the last search of the
+    /// shard's in-memory head for expired samples. One search per day is enough, because older
     /// samples are rejected from then on.
     searched_before_day: BTreeMap<ShardId, i64>,
     size_limiter: SizeLimiter,
 }
 
 impl RetentionTracker {
-    /// Runs one retention check: updates the record, enforces the size limit, moves the floors and
-    /// reports pending deletions.
+    /// Runs one retention check: updates the cluster's retention state, enforces the size limit,
+    /// updates the retention floors (the times before which samples expire) and reports pending
+    /// deletions.
     pub(super) async fn apply_retention(&mut self, local: &LocalShards) {
         let Some(cluster) = local.context.cluster.load_full() else { return };
-        if let Err(failure) = local.context.upgrade_format_if_agreed().await {
+        if let Err(failure) = local.context.upgrade_data_format_if_all_accept().await {
             tracing::warn!(error = %failure, "failed to switch to the newest data format; will retry");
         }
-        if let Err(failure) = self.update_retention_record(local, &cluster).await {
+        if let Err(failure) = self.update_cluster_retention_state(local, &cluster).await {
             tracing::debug!(error = %failure, "failed to determine the retention floor; no more data is deleted until it succeeds");
         }
 
-        let Some((record, state)) = load_record(&local.context) else { return };
-        let size = self.size_limiter.enforce_limit(local, record, &state).await;
-        self.move_shard_floors(local, &state).await;
-        move_series_floors(local, &state).await;
+        let Some((record, state)) = load_retention_record(&local.context) else { return };
+        let size = self.size_limiter.enforce_retention_size_limit(local, record, &state).await;
+        self.update_shard_retention_floors(local, &state).await;
+        update_series_retention_floors(local, &state).await;
         retention_report::publish_retention_status(local, &cluster.settings, &state, size);
     }
 
     /// Advances the retention state and stores it if necessary. Does nothing unless this node leads
     /// the meta group.
-    async fn update_retention_record(
+    async fn update_cluster_retention_state(
         &mut self,
         local: &LocalShards,
         cluster: &Cluster,
@@ -93,7 +94,7 @@ impl RetentionTracker {
 
         let limit = cluster.settings.size_limit();
         let in_force = previous.as_ref().map(|state| state.limit.value);
-        let rules = agreed_rules(context, cluster);
+        let rules = retention_rules_agreed_by_quorum(context, cluster);
         let mut retention = cluster.settings.retention_or_default();
         if let Some(previous) = previous.as_ref().filter(|previous| {
             rules.is_none() && retention_state::is_longer_retention(previous.retention.value, retention)
@@ -105,7 +106,8 @@ impl RetentionTracker {
         }
 
         let is_new = previous.is_none() && newest.is_none();
-        // The time that retention counts from must not move backwards when old days are imported.
+        // The reference time from which retention is counted back must not decrease when old days
+        // are imported.
         let previous_now = previous.as_ref().map_or(i64::MIN, |previous| previous.now);
         let requested = RequestedRetention {
             // Cap the time at the newest day with data, so that expiry stops when ingestion stops.
@@ -114,7 +116,7 @@ impl RetentionTracker {
             retention,
             limit,
             is_within_limit: is_new
-                || cluster_size::new_limit_deletes_nothing(local, cluster, in_force.unwrap_or_default())
+                || cluster_size::new_size_limit_deletes_no_data(local, cluster, in_force.unwrap_or_default())
                     .await,
             delay: cluster.settings.retention_delay_ms(),
         };
@@ -123,43 +125,48 @@ impl RetentionTracker {
         let mut state = match (cached, &previous) {
             (Some((cached_record, mut state)), Some(_)) if Some(&cached_record) == stored.as_ref() => {
                 elapsed = duration_ms(now.saturating_sub(self.last_update));
-                state.advance_time_and_settings(&requested, elapsed);
+                state.update_retention_time_and_settings(&requested, elapsed);
                 state
             }
             (_, Some(previous)) => {
                 let mut state = previous.clone();
-                state.resume_from_record(requested.now, duration_ms(PERSIST_INTERVAL) + JITTER_MS);
-                state.advance_time_and_settings(&requested, 0);
+                state.resume_from_stored_retention_state(
+                    requested.now,
+                    duration_ms(PERSIST_INTERVAL) + JITTER_MS,
+                );
+                state.update_retention_time_and_settings(&requested, 0);
                 state
             }
-            // For the first record, stored data proves that the time has reached the newest day
-            // with data.
+            // No retention state is stored yet. Existing samples prove that the current time has
+            // reached the newest day with data.
             (_, None) => RetentionState::new(&requested, newest.map(|day| (day + 1).saturating_mul(DAY_MS))),
         };
 
         // Retention rules apply without delay in a new cluster, which has no data to lose.
         let delay = if is_new { 0 } else { requested.delay };
-        state.advance_rules(rules, delay, elapsed);
+        state.update_retention_rules(rules, delay, elapsed);
         self.last_update = now;
 
         if let (Some(stored), Some(previous)) = (&stored, &previous)
-            && !state.differs_significantly(previous)
+            && !state.differs_enough_to_persist(previous)
             && now.saturating_sub(self.last_persisted) < PERSIST_INTERVAL
         {
             self.leader_state = Some((stored.clone(), state));
             return Ok(());
         }
-        if retention_record::replace_record(context, stored, &state).await? {
+        if retention_record::compare_and_swap_retention_record(context, stored, &state).await? {
             self.last_persisted = now;
             self.leader_state = Some((state.encode(), state));
         }
         Ok(())
     }
 
-    /// Moves the floors of the shards that this node leads to match the retention record.
-    async fn move_shard_floors(&mut self, local: &LocalShards, state: &RetentionState) {
-        let first_day = day_number(state.floor());
-        let floor = if state.floor() == i64::MIN { i64::MIN } else { first_day.saturating_mul(DAY_MS) };
+    /// Updates the retention floor (the time before which samples expire) of each shard that this
+    /// node leads, to match the cluster's retention state.
+    async fn update_shard_retention_floors(&mut self, local: &LocalShards, state: &RetentionState) {
+        let first_day = day_number(state.retention_floor());
+        let floor =
+            if state.retention_floor() == i64::MIN { i64::MIN } else { first_day.saturating_mul(DAY_MS) };
 
         for (id, handle) in local.ready_shards() {
             let Some(term) = handle.group.leader_term() else {
@@ -172,8 +179,8 @@ impl RetentionTracker {
             let has_expired_day = floor > current_floor
                 && (is_old(handle.shard.stored_days().first())
                     || self.searched_before_day.insert(id, first_day) != Some(first_day)
-                        && is_old(handle.shard.days_in_memory().first()));
-            if !has_expired_day && !state.is_floor_too_high(current_floor) {
+                        && is_old(handle.shard.days_with_samples_in_memory().first()));
+            if !has_expired_day && !state.is_retention_floor_too_high(current_floor) {
                 continue;
             }
 
@@ -189,7 +196,7 @@ impl RetentionTracker {
                 handle
                     .propose_maintenance_entry(
                         term,
-                        handle.shard.plan_retention_floor(floor, local.context.clock.now_ms()),
+                        handle.shard.build_retention_floor_entry(floor, local.context.clock.now_ms()),
                     )
                     .await
             };
@@ -201,9 +208,9 @@ impl RetentionTracker {
     }
 }
 
-/// Returns this node's retention rules if a majority of the storage nodes has the same rules and
-/// the data format supports them.
-fn agreed_rules(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
+/// Returns this node's retention rules if a quorum of the storage nodes has the same rules and the
+/// data format supports them.
+fn retention_rules_agreed_by_quorum(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
     let rules = context.retention_rules.lock().clone();
     let same = cluster.storage_members().filter(|(_, member)| member.has_retention_rules(&rules)).count();
     (same * 2 > cluster.storage_members().count() && (rules.0.is_empty() || context.has_newest_format()))
@@ -212,9 +219,9 @@ fn agreed_rules(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
 
 /// Moves the per-series retention floors of the shards that this node leads to match the retention
 /// rules.
-async fn move_series_floors(local: &LocalShards, state: &RetentionState) {
+async fn update_series_retention_floors(local: &LocalShards, state: &RetentionState) {
     let context = &local.context;
-    let floors = state.series_floors();
+    let floors = state.per_series_retention_floors();
     for (id, handle) in local.ready_shards().into_iter().filter(|_| context.has_newest_format()) {
         let Some(term) = handle.group.leader_term() else { continue };
         let moved = async {
@@ -224,7 +231,7 @@ async fn move_series_floors(local: &LocalShards, state: &RetentionState) {
             handle
                 .propose_maintenance_entry(
                     term,
-                    handle.shard.plan_series_floors(&floors, context.clock.now_ms()),
+                    handle.shard.build_per_series_retention_entry(&floors, context.clock.now_ms()),
                 )
                 .await
         };
@@ -234,9 +241,9 @@ async fn move_series_floors(local: &LocalShards, state: &RetentionState) {
     }
 }
 
-/// Permanently deletes a shard's expired samples before its floor is lowered, because some replicas
-/// may have removed them already and others not. Does nothing for a shard with a single replica,
-/// which can make its remaining expired samples visible again.
+/// Permanently deletes a shard's expired samples before its retention floor (the expiry cutoff) is
+/// lowered, because some replicas may have removed them already and others not. Does nothing for a
+/// shard with a single replica, which can make its remaining expired samples visible again.
 async fn delete_expired_samples(context: &Context, handle: &ShardHandle, term: u64) -> Result<(), Failure> {
     let shard = &handle.shard;
     if context.cluster_state()?.replicas.get(&shard.id()).is_some_and(|replicas| replicas.len() == 1) {
@@ -244,7 +251,10 @@ async fn delete_expired_samples(context: &Context, handle: &ShardHandle, term: u
     }
     for floor in shard.distinct_retention_floors() {
         handle
-            .propose_maintenance_entry(term, shard.plan_delete_expired(floor, context.clock.now_ms()))
+            .propose_maintenance_entry(
+                term,
+                shard.build_delete_expired_samples_entry(floor, context.clock.now_ms()),
+            )
             .await?;
     }
     Ok(())
@@ -254,9 +264,9 @@ pub(crate) fn duration_ms(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Returns whether the local meta state has a retention record.
+/// Returns whether this node's replica of the meta group stores the cluster's retention state.
 pub(super) fn has_retention_record(context: &Context) -> bool {
-    load_record(context).is_some()
+    load_retention_record(context).is_some()
 }
 
 /// Returns the days for which any local shard has data on disk, in ascending order.
@@ -268,11 +278,12 @@ fn days_with_data(local: &LocalShards) -> Vec<i64> {
     days
 }
 
-/// Returns whether files below the shard's floor may be deleted, which requires that the floor is
-/// not ahead of the retention record.
+/// Returns whether the shard's expired files may be deleted, which requires that its retention
+/// floor (the expiry cutoff) is not ahead of the cluster's retention state.
 pub(super) fn may_drop_expired_files(context: &Context, shard: &Shard) -> bool {
     let floor = shard.retention_floor();
-    floor == i64::MIN || load_record(context).is_some_and(|(_, state)| !state.is_floor_too_high(floor))
+    floor == i64::MIN
+        || load_retention_record(context).is_some_and(|(_, state)| !state.is_retention_floor_too_high(floor))
 }
 
 /// The cluster's retention floor and the time from which it was computed.

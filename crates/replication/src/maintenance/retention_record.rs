@@ -7,52 +7,53 @@ use storage::{MetaTable, MetaWrite, StorageError};
 use super::retention_state::RetentionState;
 use super::retention_watermarks;
 use crate::context::Context;
-use crate::coordination::prefixed_data_key;
+use crate::coordination::prefixed_coordination_store_key;
 use crate::raft::command::Command;
 
 pub(super) const RETENTION_KEY: &[u8] = b"retention";
 
 /// Loads the retention record from the local meta state. Returns its bytes and the decoded state.
-pub(crate) fn load_record(context: &Context) -> Option<(Vec<u8>, RetentionState)> {
+pub(crate) fn load_retention_record(context: &Context) -> Option<(Vec<u8>, RetentionState)> {
     let bytes = context.store.meta_table().get(RETENTION_KEY).ok()??;
     let mut state = RetentionState::decode(&bytes)?;
-    let rules = state.rules.rule_tables().flat_map(|table| &table.0);
+    let rules = state.rules.current_and_replaced_retention_rules().flat_map(|table| &table.0);
     // A watermark that cannot be read is omitted, so its rule expires no samples early.
     let read = |key: &str| {
-        let bytes = context.store.meta_table().get(&prefixed_data_key(key.as_bytes())).ok()??;
+        let bytes =
+            context.store.meta_table().get(&prefixed_coordination_store_key(key.as_bytes())).ok()??;
         Some((key.to_owned(), Watermark::decode(&bytes)?))
     };
     state.watermarks = rules
-        .flat_map(|(selector, _)| retention_watermarks::watermark_keys(selector))
+        .flat_map(|(selector, _)| retention_watermarks::aggregation_watermark_keys(selector))
         .filter_map(read)
         .collect();
     Some((bytes, state))
 }
 
 /// Replaces the retention record if it still equals `old`. Returns whether it was replaced.
-pub(super) async fn replace_record(
+pub(super) async fn compare_and_swap_retention_record(
     context: &Context,
     old: Option<Vec<u8>>,
     new: &RetentionState,
 ) -> Result<bool, Failure> {
     context
-        .commit_command(&Command {
+        .commit_meta_command(&Command {
             conditions: vec![(RETENTION_KEY.to_vec(), old)],
-            writes: vec![to_meta_write(new)],
+            writes: vec![build_retention_record_write(new)],
         })
         .await
 }
 
 /// Returns the meta write that suspends the size limit of a restored cluster, whose nodes may hold
 /// more data than the nodes for which the limit was set.
-pub(crate) fn suspend_size_limit(meta: &MetaTable) -> Result<Option<MetaWrite>, StorageError> {
+pub(crate) fn build_size_limit_suspension_write(meta: &MetaTable) -> Result<Option<MetaWrite>, StorageError> {
     let state = meta.get(RETENTION_KEY)?.and_then(|bytes| RetentionState::decode(&bytes));
     Ok(state.map(|mut state| {
-        state.suspend_limit();
-        to_meta_write(&state)
+        state.suspend_retention_size_limit();
+        build_retention_record_write(&state)
     }))
 }
 
-fn to_meta_write(state: &RetentionState) -> MetaWrite {
+fn build_retention_record_write(state: &RetentionState) -> MetaWrite {
     MetaWrite::Put { key: RETENTION_KEY.to_vec(), value: state.encode() }
 }

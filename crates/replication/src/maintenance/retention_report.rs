@@ -15,18 +15,19 @@ use crate::shard::day_digests::format_day;
 
 type FindDeletion = fn(&LocalShards, &ClusterSettings, &RetentionState) -> Option<PendingDeletion>;
 
-/// The causes of pending deletions, by their label in the metric.
+/// Each cause of a pending deletion by retention: its `cause` label in the metric, and the function
+/// that detects it.
 const CAUSES: [(&str, FindDeletion); 5] = [
-    ("retention", deletion_by_shorter_retention),
-    ("size", deletion_by_lower_size_limit),
-    ("disk", deletion_by_smaller_disk),
-    ("clock", deletion_by_clock_jump),
-    ("rules", deletion_by_rule_change),
+    ("retention", pending_deletion_after_shorter_retention),
+    ("size", pending_deletion_after_lower_size_limit),
+    ("disk", pending_deletion_after_disk_shrink),
+    ("clock", pending_deletion_after_clock_jump),
+    ("rules", pending_deletion_after_retention_rule_change),
 ];
 
 /// A deletion of samples that takes effect once its safety delay has passed.
 pub(crate) struct PendingDeletion {
-    /// The cause and extent of the deletion.
+    /// A message that states why samples will be deleted, and which.
     description: String,
     remaining_ms: i64,
     /// The instructions with which an operator can cancel the deletion.
@@ -34,7 +35,7 @@ pub(crate) struct PendingDeletion {
 }
 
 impl PendingDeletion {
-    fn describe_with_countdown(&self) -> String {
+    fn format_warning_with_time_left(&self) -> String {
         let unit = if self.remaining_ms < 120_000 { 1000 } else { 60_000 };
         let remaining = time::format_duration(self.remaining_ms.max(0) / unit * unit);
         format!("{}, in {remaining}; {}", self.description, self.remedy)
@@ -42,7 +43,7 @@ impl PendingDeletion {
 }
 
 /// Returns the delayed deletions of samples that are pending and affect this node.
-pub(crate) fn pending_deletions(
+pub(crate) fn pending_retention_deletions(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
@@ -71,7 +72,7 @@ pub(super) fn publish_retention_status(
         let Some(deletion) = deletion else { continue };
         let warning = format!("A deletion is pending: {}; {}", deletion.description, deletion.remedy);
         if !previous.contains(&warning) {
-            tracing::warn!("{}", deletion.describe_with_countdown());
+            tracing::warn!("{}", deletion.format_warning_with_time_left());
         }
         warnings.push(warning);
     }
@@ -87,7 +88,7 @@ pub(super) fn publish_retention_status(
             format_day_count(days as usize)
         )
     });
-    let size_warning = size_limit_note(settings, state).or(forecast);
+    let size_warning = retention_size_status_message(settings, state).or(forecast);
     if let Some(warning) = size_warning.as_ref().filter(|warning| !previous.contains(warning)) {
         tracing::warn!("{warning}");
     }
@@ -102,17 +103,18 @@ pub(super) fn publish_retention_status(
 }
 
 /// Returns the messages about retention that the cluster status shows.
-pub(crate) fn status_notes(local: &LocalShards) -> Vec<String> {
+pub(crate) fn retention_status_messages(local: &LocalShards) -> Vec<String> {
     let context = &local.context;
-    let Some((cluster, (_, state))) = context.cluster.load_full().zip(retention_record::load_record(context))
+    let Some((cluster, (_, state))) =
+        context.cluster.load_full().zip(retention_record::load_retention_record(context))
     else {
         return Vec::new();
     };
-    let mut notes: Vec<String> = pending_deletions(local, &cluster.settings, &state)
+    let mut notes: Vec<String> = pending_retention_deletions(local, &cluster.settings, &state)
         .iter()
-        .map(PendingDeletion::describe_with_countdown)
+        .map(PendingDeletion::format_warning_with_time_left)
         .collect();
-    notes.extend(size_limit_note(&cluster.settings, &state));
+    notes.extend(retention_size_status_message(&cluster.settings, &state));
 
     let outdated_nodes = context.members_on_old_format().join(", ");
     if !context.has_newest_format() && !outdated_nodes.is_empty() {
@@ -125,9 +127,9 @@ fn is_size_limit_suspended(settings: &ClusterSettings, state: &RetentionState) -
     state.is_limit_suspended && settings.size_limit() != state.limit.value
 }
 
-/// Returns a note if the size limit is suspended, or has deleted samples within the last two days,
-/// which is how long its alert fires.
-fn size_limit_note(settings: &ClusterSettings, state: &RetentionState) -> Option<String> {
+/// Returns a status message if `retention-size` is suspended, or has deleted samples within the
+/// last two days, which is how long its alert fires.
+fn retention_size_status_message(settings: &ClusterSettings, state: &RetentionState) -> Option<String> {
     if is_size_limit_suspended(settings, state) {
         return Some(format!(
             "retention-size={} is suspended after a restore or an import until every node is within it, so disks can fill up; add disk \
@@ -135,22 +137,26 @@ fn size_limit_note(settings: &ClusterSettings, state: &RetentionState) -> Option
             settings.size_limit()
         ));
     }
-    let deleted = state.describe_size_cuts();
+    let deleted = state.format_size_limit_deletions();
     (!deleted.is_empty() && state.wall_time - state.last_size_deletion_at < 2 * DAY_MS)
         .then(|| format!("retention-size={} has deleted {deleted}", state.limit.value))
 }
 
-fn deletion_by_shorter_retention(
+fn pending_deletion_after_shorter_retention(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
     let retention = Some(settings.retention_or_default())
         .filter(|retention| is_longer_retention(state.retention.value, *retention))?;
-    let extent = describe_data_before_day(local, state, day_number(state.floor_at(state.now, retention)))?;
+    let extent = format_sample_volume_before_day(
+        local,
+        state,
+        day_number(state.retention_floor_at(state.now, retention)),
+    )?;
     let old = time::format_duration(state.retention.value);
-    // The retention record may not contain the new retention yet, in which case its delay has not
-    // started.
+    // The stored retention state may not contain the new retention yet, in which case the safety
+    // delay before the deletion has not started.
     let waited = if state.retention.next == retention { state.retention.waited } else { 0 };
 
     Some(PendingDeletion {
@@ -163,7 +169,7 @@ fn deletion_by_shorter_retention(
     })
 }
 
-fn deletion_by_lower_size_limit(
+fn pending_deletion_after_lower_size_limit(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
@@ -171,7 +177,7 @@ fn deletion_by_lower_size_limit(
     let old = state.limit.value;
     let limit = Some(settings.size_limit()).filter(|limit| *limit != old && !state.is_limit_suspended)?;
     let extent = if local.context.config.is_storage_node {
-        let used = estimate_day_sizes(local, day_number(state.floor())).1;
+        let used = estimate_day_sizes(local, day_number(state.retention_floor())).1;
         let excess = used.checked_sub(limit.to_bytes(local.context.disk_guard.total_bytes())?)?;
         format!("about {} on this node", format_rounded_size(excess))
     } else {
@@ -188,12 +194,12 @@ fn deletion_by_lower_size_limit(
     })
 }
 
-fn deletion_by_smaller_disk(
+fn pending_deletion_after_disk_shrink(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
-    let disk = local.disk_size.pending_shrink()?;
+    let disk = local.disk_size.pending_disk_shrink()?;
     Some(PendingDeletion {
         description: format!(
             "this node's disk has {} instead of {}: with retention-size={} that deletes the oldest days of the series with \
@@ -202,13 +208,13 @@ fn deletion_by_smaller_disk(
             format_rounded_size(disk.previous_bytes),
             state.limit.value
         ),
-        remaining_ms: settings.retention_delay_ms() - disk.waited_ms(&local.context),
+        remaining_ms: settings.retention_delay_ms() - disk.ms_since_disk_shrank(&local.context),
         remedy: "a larger disk, or a higher `isobar cluster settings retention-size=…`, keeps them"
             .to_owned(),
     })
 }
 
-fn deletion_by_clock_jump(
+fn pending_deletion_after_clock_jump(
     local: &LocalShards,
     _: &ClusterSettings,
     state: &RetentionState,
@@ -216,9 +222,12 @@ fn deletion_by_clock_jump(
     // Ignore wall clocks that are less than a day ahead, as after a short outage: that deletes only
     // the day that is due to expire next.
     let lead = Some(state.wall_time.saturating_sub(state.now)).filter(|lead| *lead >= DAY_MS)?;
-    let shortest = *state.rules.retention_classes(state.retention.value).first()?;
-    let extent =
-        describe_data_before_day(local, state, day_number(state.floor_at(state.wall_time, shortest)))?;
+    let shortest = *state.rules.distinct_retention_periods(state.retention.value).first()?;
+    let extent = format_sample_volume_before_day(
+        local,
+        state,
+        day_number(state.retention_floor_at(state.wall_time, shortest)),
+    )?;
     Some(PendingDeletion {
         description: format!(
             "the clocks are {} ahead of the time that this cluster has run: with retention={} that deletes {extent}",
@@ -232,15 +241,15 @@ fn deletion_by_clock_jump(
     })
 }
 
-fn deletion_by_rule_change(
+fn pending_deletion_after_retention_rule_change(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
-    let (shortest, waited) = state.rules.pending_change(state.retention.value)?;
-    let until = day_number(state.floor_at(state.now, shortest));
-    let extent = describe_data_before_day(local, state, until).filter(|_| {
-        !local.context.config.is_storage_node || rule_change_may_delete_samples(local, state, until)
+    let (shortest, waited) = state.rules.pending_retention_reduction(state.retention.value)?;
+    let until = day_number(state.retention_floor_at(state.now, shortest));
+    let extent = format_sample_volume_before_day(local, state, until).filter(|_| {
+        !local.context.config.is_storage_node || retention_rule_change_may_delete_samples(local, state, until)
     })?;
     Some(PendingDeletion {
         description: format!(
@@ -263,8 +272,8 @@ type SealedDay = (ShardId, i64, u64);
 /// Returns whether a pending change of the retention rules may delete local samples before the day
 /// `until`. Returns false if the current rules keep all stored series that the replaced rules keep,
 /// as after a mistyped rule was corrected.
-fn rule_change_may_delete_samples(local: &LocalShards, state: &RetentionState, until: i64) -> bool {
-    let in_force = state.series_floors();
+fn retention_rule_change_may_delete_samples(local: &LocalShards, state: &RetentionState, until: i64) -> bool {
+    let in_force = state.per_series_retention_floors();
     let mut requested = in_force.clone();
     requested.0.truncate(1);
 
@@ -280,8 +289,8 @@ fn rule_change_may_delete_samples(local: &LocalShards, state: &RetentionState, u
             if !shard.is_fully_in_day_file(day) {
                 return false;
             }
-            let key = (*id, day, shard.day_bytes(day));
-            let expired = |floors| shard.expired_bytes(day, floors);
+            let key = (*id, day, shard.disk_bytes_of_day(day));
+            let expired = |floors| shard.estimate_expired_series_bytes(day, floors);
             if !unaffected.contains(&key)
                 && matches!((expired(&requested), expired(&in_force)), (Ok(new), Ok(old)) if new == old)
             {
@@ -289,22 +298,26 @@ fn rule_change_may_delete_samples(local: &LocalShards, state: &RetentionState, u
             }
             unaffected.contains(&key)
         };
-        shard.days_in_memory().first().is_some_and(|day| *day < until)
+        shard.days_with_samples_in_memory().first().is_some_and(|day| *day < until)
             || !shard.stored_days().into_iter().filter(|day| *day < until).all(is_unaffected)
     })
 }
 
 /// Describes this node's data before the day `until` for operators, such as `9 days of samples, …`.
 /// Returns `None` if it has no such data.
-fn describe_data_before_day(local: &LocalShards, state: &RetentionState, until: i64) -> Option<String> {
-    let first = day_number(state.floor());
+fn format_sample_volume_before_day(
+    local: &LocalShards,
+    state: &RetentionState,
+    until: i64,
+) -> Option<String> {
+    let first = day_number(state.retention_floor());
     if !local.context.config.is_storage_node {
         return (first < until).then(|| format!("any samples before {}", format_day(until)));
     }
 
     let (mut days, _) = estimate_day_sizes(local, first);
     for (_, handle) in local.ready_shards() {
-        for day in handle.shard.days_in_memory().range(first..) {
+        for day in handle.shard.days_with_samples_in_memory().range(first..) {
             days.entry(*day).or_insert(0);
         }
     }

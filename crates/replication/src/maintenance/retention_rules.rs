@@ -19,14 +19,14 @@ pub(crate) struct RetentionRules {
 
 /// Returns the matcher that marks a rule as a minimum retention. No series has this label, so a
 /// version without minimums ignores the rule.
-fn minimum_retention_marker() -> Matcher {
+fn minimum_retention_marker_matcher() -> Matcher {
     Matcher::equal("__retention__", "minimum")
 }
 
 /// Returns a retention rule that keeps the series of `selector` for at least `time` ms and shortens
 /// no retention, whatever its position in the rule table.
-pub fn minimum_retention(mut selector: SeriesSelector, time: i64) -> (SeriesSelector, i64) {
-    selector.matchers.push(minimum_retention_marker());
+pub fn new_minimum_retention_rule(mut selector: SeriesSelector, time: i64) -> (SeriesSelector, i64) {
+    selector.matchers.push(minimum_retention_marker_matcher());
     (selector, time)
 }
 
@@ -36,7 +36,7 @@ fn intersect_selectors(rule: &SeriesSelector, minimum: &SeriesSelector) -> Optio
     if rule.tenant.as_ref().zip(minimum.tenant.as_ref()).is_some_and(|(one, other)| one != other) {
         return None;
     }
-    let marker = minimum_retention_marker();
+    let marker = minimum_retention_marker_matcher();
     let matchers = rule.matchers.iter().chain(&minimum.matchers).filter(|matcher| **matcher != marker);
     let tenant = rule.tenant.clone().or_else(|| minimum.tenant.clone());
     Some(SeriesSelector { tenant, matchers: matchers.cloned().collect() })
@@ -46,7 +46,7 @@ fn intersect_selectors(rule: &SeriesSelector, minimum: &SeriesSelector) -> Optio
 /// minimum retention becomes an exception that precedes every rule with a shorter retention.
 pub(crate) fn expand_retention_rules(rules: &SelectorTable, default: i64) -> Vec<(SeriesSelector, i64)> {
     let default = (SeriesSelector::default(), if default == 0 { i64::MAX } else { default });
-    let marker = minimum_retention_marker();
+    let marker = minimum_retention_marker_matcher();
     let (minimums, plain): (Vec<_>, Vec<_>) =
         rules.0.iter().cloned().partition(|(selector, _)| selector.matchers.contains(&marker));
 
@@ -54,7 +54,7 @@ pub(crate) fn expand_retention_rules(rules: &SelectorTable, default: i64) -> Vec
     for (selector, time) in plain.into_iter().chain([default]) {
         // Minimum retentions are not applied to a rule for the inputs of an aggregation, because it
         // already excludes the output series of recording rules.
-        if retention_watermarks::watermark_keys(&selector).next().is_none() {
+        if retention_watermarks::aggregation_watermark_keys(&selector).next().is_none() {
             let longer = minimums.iter().filter(|(_, minimum_time)| *minimum_time > time);
             rows.extend(longer.filter_map(|(minimum, minimum_time)| {
                 Some((intersect_selectors(&selector, minimum)?, *minimum_time))
@@ -86,13 +86,13 @@ fn shortest_reduced_retention(old: &SelectorTable, new: &SelectorTable, default:
 }
 
 impl RetentionRules {
-    pub(super) fn rule_tables(&self) -> impl Iterator<Item = &SelectorTable> {
+    pub(super) fn current_and_replaced_retention_rules(&self) -> impl Iterator<Item = &SelectorTable> {
         [&self.current].into_iter().chain(self.replaced.iter().map(|(rules, _)| rules))
     }
 
     /// Switches to the `requested` rules, if the nodes agree on any, and drops replaced rules whose
     /// delay is over. `elapsed` is the time since the last call in ms.
-    pub(super) fn advance_to_requested(
+    pub(super) fn switch_to_requested_retention_rules(
         &mut self,
         requested: Option<SelectorTable>,
         default: i64,
@@ -110,7 +110,7 @@ impl RetentionRules {
 
     /// Returns the shortest retention that a pending change of the rules gives any series, and how
     /// long the oldest change has been pending, both in ms.
-    pub(super) fn pending_change(&self, default: i64) -> Option<(i64, i64)> {
+    pub(super) fn pending_retention_reduction(&self, default: i64) -> Option<(i64, i64)> {
         let shortest = self
             .replaced
             .iter()
@@ -121,40 +121,60 @@ impl RetentionRules {
 
     /// Returns the longest retention of any series in ms; 0 = forever.
     pub(super) fn longest_retention(&self, default: i64) -> i64 {
-        let times = self.rule_tables().flat_map(|rules| &rules.0).map(|(_, time)| *time);
+        let times =
+            self.current_and_replaced_retention_rules().flat_map(|rules| &rules.0).map(|(_, time)| *time);
         if default == 0 { 0 } else { times.fold(default, i64::max) }
     }
 
     /// Returns the distinct retentions of all rules in ms, ascending; `i64::MAX` is forever. Never
     /// empty.
-    pub(super) fn retention_classes(&self, default: i64) -> Vec<i64> {
-        let rows = self.rule_tables().flat_map(|rules| expand_retention_rules(rules, default));
+    pub(super) fn distinct_retention_periods(&self, default: i64) -> Vec<i64> {
+        let rows = self
+            .current_and_replaced_retention_rules()
+            .flat_map(|rules| expand_retention_rules(rules, default));
         Vec::from_iter(rows.map(|(_, time)| time).collect::<BTreeSet<i64>>())
     }
 
-    /// Returns the per-series retention floors of the current and the replaced rules. `floor` maps
-    /// a retention to its floor.
-    pub(super) fn series_floors(&self, default: i64, floor: impl Fn(i64) -> i64) -> SeriesFloors {
-        if self.rule_tables().all(|rules| rules.0.is_empty()) {
+    /// Returns the oldest timestamp that each series keeps under the current and the replaced
+    /// retention rules. `floor` maps a retention period to that timestamp.
+    pub(super) fn per_series_retention_cutoffs(
+        &self,
+        default: i64,
+        floor: impl Fn(i64) -> i64,
+    ) -> SeriesFloors {
+        if self.current_and_replaced_retention_rules().all(|rules| rules.0.is_empty()) {
             return SeriesFloors::default();
         }
         let floors = |rules| {
             expand_retention_rules(rules, default).into_iter().map(|(selector, time)| (selector, floor(time)))
         };
-        SeriesFloors(self.rule_tables().map(|rules| SelectorTable(floors(rules).collect())).collect())
+        SeriesFloors(
+            self.current_and_replaced_retention_rules()
+                .map(|rules| SelectorTable(floors(rules).collect()))
+                .collect(),
+        )
     }
 
     /// Returns the rule tables with the default retention appended and `watermarks` applied.
-    pub(super) fn tables_with_watermarks(&self, default: i64, watermarks: &Watermarks) -> Vec<Vec<HeldRule>> {
-        if self.rule_tables().all(|rules| rules.0.is_empty()) {
+    pub(super) fn retention_rules_with_watermarks(
+        &self,
+        default: i64,
+        watermarks: &Watermarks,
+    ) -> Vec<Vec<HeldRule>> {
+        if self.current_and_replaced_retention_rules().all(|rules| rules.0.is_empty()) {
             return Vec::new();
         }
-        let complete = self.rule_tables().map(|rules| SelectorTable(expand_retention_rules(rules, default)));
-        complete.map(|rules| retention_watermarks::apply_watermarks(&rules, watermarks)).collect()
+        let complete = self
+            .current_and_replaced_retention_rules()
+            .map(|rules| SelectorTable(expand_retention_rules(rules, default)));
+        complete
+            .map(|rules| retention_watermarks::limit_retention_rules_by_watermarks(&rules, watermarks))
+            .collect()
     }
 
-    /// Encodes the rules as lines of the retention record, `rules WAITED HEX`, with the current
-    /// rules first. Empty if there are no rules.
+    /// Encodes the retention rules as one line per rule table, current table first:
+    /// `rules WAITED HEX`, with the ms since the table was replaced and the table in hex. Empty if
+    /// there are no rules.
     pub(super) fn encode(&self) -> String {
         if *self == Self::default() {
             return String::new();
@@ -163,7 +183,7 @@ impl RetentionRules {
         let hex = |rules: &SelectorTable| {
             rules.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
-        self.rule_tables()
+        self.current_and_replaced_retention_rules()
             .zip(waited)
             .map(|(rules, waited)| format!("rules {waited} {}\n", hex(rules)))
             .collect()
@@ -190,7 +210,7 @@ mod tests {
     const DEFAULT: i64 = 15 * DAY_MS;
     const NOW: i64 = 20_000 * DAY_MS;
 
-    fn rules_by_job(days: &[(&str, i64)]) -> SelectorTable {
+    fn retention_rules_by_job(days: &[(&str, i64)]) -> SelectorTable {
         let selector =
             |job: &str| SeriesSelector { tenant: None, matchers: vec![Matcher::equal("job", job)] };
         SelectorTable(days.iter().map(|(job, days)| (selector(job), days * DAY_MS)).collect())
@@ -198,17 +218,22 @@ mod tests {
 
     /// Advances `rules` by `hours` while requesting the per-job retentions `days`, and returns for
     /// how many days the jobs a, b and c keep their samples.
-    fn advance_and_get_retained_days(
+    fn retained_days_after_rule_change(
         rules: &mut RetentionRules,
         days: &[(&str, i64)],
         hours: i64,
     ) -> [i64; 3] {
-        rules.advance_to_requested(Some(rules_by_job(days)), DEFAULT, DAY_MS, hours * 3_600_000);
+        rules.switch_to_requested_retention_rules(
+            Some(retention_rules_by_job(days)),
+            DEFAULT,
+            DAY_MS,
+            hours * 3_600_000,
+        );
         assert_eq!(RetentionRules::decode(&rules.encode()).as_ref(), Some(&*rules));
         ["a", "b", "c"].map(|job| {
             let labels = Labels::from_pairs([("job", job)]).unwrap();
             let floor = rules
-                .series_floors(DEFAULT, |time| NOW - time)
+                .per_series_retention_cutoffs(DEFAULT, |time| NOW - time)
                 .retention_floor_for_series(&TenantId::anonymous(), &labels);
             (NOW - floor.max(NOW - rules.longest_retention(DEFAULT))) / DAY_MS
         })
@@ -217,27 +242,27 @@ mod tests {
     #[test]
     fn longer_retentions_apply_at_once_and_shorter_ones_after_the_delay() {
         let mut rules = RetentionRules::default();
-        assert_eq!(advance_and_get_retained_days(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 15, 15]);
-        assert_eq!(advance_and_get_retained_days(&mut rules, &[("a", 400), ("b", 2)], 23), [400, 15, 15]);
-        assert_eq!(rules.pending_change(DEFAULT), Some((2 * DAY_MS, 23 * 3_600_000)));
-        assert_eq!(advance_and_get_retained_days(&mut rules, &[("a", 400), ("b", 2)], 1), [400, 2, 15]);
+        assert_eq!(retained_days_after_rule_change(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 15, 15]);
+        assert_eq!(retained_days_after_rule_change(&mut rules, &[("a", 400), ("b", 2)], 23), [400, 15, 15]);
+        assert_eq!(rules.pending_retention_reduction(DEFAULT), Some((2 * DAY_MS, 23 * 3_600_000)));
+        assert_eq!(retained_days_after_rule_change(&mut rules, &[("a", 400), ("b", 2)], 1), [400, 2, 15]);
         assert_eq!(
-            advance_and_get_retained_days(&mut rules, &[], 100),
+            retained_days_after_rule_change(&mut rules, &[], 100),
             [400, 15, 15],
             "removing a longer rule waits too"
         );
-        assert_eq!(advance_and_get_retained_days(&mut rules, &[], 24), [15, 15, 15]);
+        assert_eq!(retained_days_after_rule_change(&mut rules, &[], 24), [15, 15, 15]);
         assert_eq!(rules, RetentionRules::default());
     }
 
     #[test]
     fn each_rule_change_gets_the_full_delay_and_reverting_it_deletes_nothing() {
         let mut rules = RetentionRules::default();
-        advance_and_get_retained_days(&mut rules, &[("a", 400), ("b", 2)], 0);
-        advance_and_get_retained_days(&mut rules, &[("b", 2)], 23);
-        assert_eq!(advance_and_get_retained_days(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
-        assert_eq!(advance_and_get_retained_days(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
-        assert_eq!(rules.pending_change(DEFAULT), None);
+        retained_days_after_rule_change(&mut rules, &[("a", 400), ("b", 2)], 0);
+        retained_days_after_rule_change(&mut rules, &[("b", 2)], 23);
+        assert_eq!(retained_days_after_rule_change(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
+        assert_eq!(retained_days_after_rule_change(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
+        assert_eq!(rules.pending_retention_reduction(DEFAULT), None);
     }
 
     #[test]
@@ -246,15 +271,15 @@ mod tests {
             tenant: Some(TenantId::anonymous()),
             matchers: vec![Matcher::equal("slo", "yes")],
         };
-        let plain = rules_by_job(&[("a", 400), ("b", 2)]);
+        let plain = retention_rules_by_job(&[("a", 400), ("b", 2)]);
         let mut requested = plain.clone();
-        requested.0.push(minimum_retention(slo, 31 * DAY_MS));
+        requested.0.push(new_minimum_retention_rule(slo, 31 * DAY_MS));
         let rules = RetentionRules { current: requested.clone(), replaced: Vec::new() };
         let days = |default: i64, tenant: &TenantId, slo: &str| {
             ["a", "b", "c"].map(|job| {
                 let labels = Labels::from_pairs([("job", job), ("slo", slo)]).unwrap();
                 rules
-                    .series_floors(default * DAY_MS, |time| time / DAY_MS)
+                    .per_series_retention_cutoffs(default * DAY_MS, |time| time / DAY_MS)
                     .retention_floor_for_series(tenant, &labels)
             })
         };
@@ -272,7 +297,8 @@ mod tests {
     #[test]
     fn only_a_change_that_can_shorten_a_retention_is_pending() {
         let shortened = |old, new| {
-            shortest_reduced_retention(&rules_by_job(old), &rules_by_job(new), DEFAULT).map(|ms| ms / DAY_MS)
+            shortest_reduced_retention(&retention_rules_by_job(old), &retention_rules_by_job(new), DEFAULT)
+                .map(|ms| ms / DAY_MS)
         };
         assert_eq!(shortened(&[("a", 400)], &[("a", 400), ("b", 90)]), None);
         assert_eq!(shortened(&[("a", 2)], &[("a", 3)]), None);

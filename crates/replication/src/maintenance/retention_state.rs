@@ -27,9 +27,9 @@ pub(super) const DAY_MS: i64 = 86_400_000;
 pub(super) const CLOCK_JUMP_DELAY_MS: i64 = DAY_MS;
 /// How much the wall clocks may gain on monotonic time before that counts as a jump, in ms.
 pub(crate) const JITTER_MS: i64 = 60_000;
-/// How long a restored cluster must be within its size limit before the suspension of the limit
-/// ends, in ms. The cluster starts with the settings of the backup, and the nodes' configuration
-/// may have a lower limit.
+/// How long a cluster restored from a backup must be within its retention size limit before that
+/// limit is enforced again, in ms. The cluster starts with the settings of the backup, and the
+/// nodes' configuration may have a lower limit.
 const RESUME_LIMIT_MS: i64 = 60_000;
 /// How long after an import an exceeded size limit is attributed to the import, in ms. The imported
 /// days are sealed long before that.
@@ -37,7 +37,8 @@ const IMPORT_EFFECT_MS: i64 = DAY_MS;
 /// How often the time of a running import is written to the retention record, in ms.
 const IMPORT_RECORD_INTERVAL_MS: i64 = 3_600_000;
 
-/// The cluster's retention state, from which its floors are computed.
+/// The cluster's retention state, from which the timestamps before which samples expire are
+/// computed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RetentionState {
     /// The agreed current time from which retention is counted back, in ms.
@@ -54,8 +55,8 @@ pub(crate) struct RetentionState {
     pub(crate) limit: DelayedSetting<SizeLimit>,
     /// The size limit has deleted all samples before this time, in ms; 0 = none.
     pub(crate) size_cutoff: i64,
-    /// Maps a retention to the time before which the size limit has deleted the samples of series
-    /// with at most that retention.
+    /// Maps a retention period to the time before which the size limit has deleted the samples of
+    /// all series whose retention is at most that period.
     class_cutoffs: BTreeMap<i64, i64>,
     /// When the size limit last deleted samples, ms; 0 = never.
     pub(crate) last_size_deletion_at: i64,
@@ -70,8 +71,8 @@ pub(crate) struct RetentionState {
     within_limit_for: i64,
     /// The rules for series whose retention differs from the default.
     pub(crate) rules: RetentionRules,
-    /// The progress of the aggregations whose input series have retention rules. These watermarks
-    /// are stored in separate records.
+    /// How far each aggregation whose input series have retention rules has been computed. This
+    /// progress is persisted separately from the rest of the retention state.
     pub(super) watermarks: Watermarks,
 }
 
@@ -80,7 +81,8 @@ pub(crate) struct RetentionState {
 pub(crate) struct DelayedSetting<T> {
     /// The value of the setting that is currently in force.
     pub(crate) value: T,
-    /// The requested value, which takes effect after the delay.
+    /// The requested value of the setting, which takes effect after the delay for changes that
+    /// delete data.
     pub(crate) next: T,
     /// How long the requested value `next` has been pending, in ms of monotonic time.
     pub(crate) waited: i64,
@@ -93,7 +95,7 @@ impl<T: Copy + PartialEq> DelayedSetting<T> {
 
     /// Applies the `requested` value of the setting: after `delay` ms if it `deletes` data,
     /// otherwise immediately. `elapsed` is the time since the last call in ms.
-    fn advance_to_requested(&mut self, requested: T, deletes: bool, delay: i64, elapsed: i64) {
+    fn adopt_requested_value_when_due(&mut self, requested: T, deletes: bool, delay: i64, elapsed: i64) {
         self.waited = if requested == self.next { self.waited.saturating_add(elapsed) } else { 0 };
         self.next = requested;
         if !deletes || self.waited >= delay || requested == self.value {
@@ -145,15 +147,19 @@ impl RetentionState {
 
     /// Resumes from a record that another node or an earlier incarnation stored. This node has not
     /// measured the time since then, so the wall clocks are trusted for at most `max_elapsed` ms.
-    pub(crate) fn resume_from_record(&mut self, now: i64, max_elapsed: i64) {
+    pub(crate) fn resume_from_stored_retention_state(&mut self, now: i64, max_elapsed: i64) {
         let passed = now.saturating_sub(self.wall_time).clamp(0, max_elapsed);
         self.wall_time += passed;
         self.now += passed;
     }
 
-    /// Advances the retention time by up to `elapsed` ms of monotonic time, and applies the
-    /// `requested` settings once their delays have passed.
-    pub(crate) fn advance_time_and_settings(&mut self, requested: &RequestedRetention, elapsed: i64) {
+    /// Advances the time from which retention is counted back by up to `elapsed` ms of monotonic
+    /// time, and applies the `requested` retention settings once their delays have passed.
+    pub(crate) fn update_retention_time_and_settings(
+        &mut self,
+        requested: &RequestedRetention,
+        elapsed: i64,
+    ) {
         if requested.now > self.wall_time.saturating_add(elapsed + JITTER_MS) {
             // Each forward jump of the wall clocks restarts the delay after which they are trusted.
             (self.wall_time, self.since_clock_jump) = (requested.now, 0);
@@ -169,16 +175,21 @@ impl RetentionState {
 
         let is_shorter = is_longer_retention(self.retention.value, requested.retention);
         let retention = self.retention.value;
-        self.retention.advance_to_requested(requested.retention, is_shorter, requested.delay, elapsed);
+        self.retention.adopt_requested_value_when_due(
+            requested.retention,
+            is_shorter,
+            requested.delay,
+            elapsed,
+        );
         if self.retention.value != retention {
             self.class_cutoffs.clear();
         }
 
         let limit = self.limit.value;
         if self.is_limit_suspended {
-            self.advance_suspended_limit(requested, elapsed);
+            self.update_size_limit_suspension(requested, elapsed);
         } else {
-            self.limit.advance_to_requested(
+            self.limit.adopt_requested_value_when_due(
                 requested.limit,
                 !requested.is_within_limit,
                 requested.delay,
@@ -196,7 +207,7 @@ impl RetentionState {
         }
     }
 
-    fn advance_suspended_limit(&mut self, requested: &RequestedRetention, elapsed: i64) {
+    fn update_size_limit_suspension(&mut self, requested: &RequestedRetention, elapsed: i64) {
         self.limit =
             DelayedSetting::new(if requested.is_within_limit { requested.limit } else { SizeLimit::None });
         self.within_limit_for =
@@ -209,24 +220,30 @@ impl RetentionState {
 
     /// Switches to the `requested` retention rules and drops the replaced rules whose `delay` has
     /// passed. `elapsed` is the time since the last call in ms.
-    pub(super) fn advance_rules(&mut self, requested: Option<SelectorTable>, delay: i64, elapsed: i64) {
+    pub(super) fn update_retention_rules(
+        &mut self,
+        requested: Option<SelectorTable>,
+        delay: i64,
+        elapsed: i64,
+    ) {
         let before = self.rules.clone();
-        self.rules.advance_to_requested(requested, self.retention.value, delay, elapsed);
-        if self.rules.rule_tables().ne(before.rule_tables()) {
-            // Drop the size limit's per-retention cutoffs: they were set for the series that had
-            // these retentions under the previous rules.
+        self.rules.switch_to_requested_retention_rules(requested, self.retention.value, delay, elapsed);
+        if self.rules.current_and_replaced_retention_rules().ne(before.current_and_replaced_retention_rules())
+        {
+            // Forget up to which time the size limit deleted samples for each retention period:
+            // under the new rules, other series may have these periods.
             self.class_cutoffs.clear();
         }
     }
 
     /// Suspends the size limit until every node's data is within it.
-    pub(super) fn suspend_limit(&mut self) {
+    pub(super) fn suspend_retention_size_limit(&mut self) {
         self.limit = DelayedSetting::new(SizeLimit::None);
         self.is_limit_suspended = true;
     }
 
     /// Records that an import is running, and returns whether the retention state has changed.
-    pub(super) fn record_import(&mut self) -> bool {
+    pub(super) fn record_last_import_time(&mut self) -> bool {
         let is_due = self.now - self.last_import_at >= IMPORT_RECORD_INTERVAL_MS;
         if is_due {
             self.last_import_at = self.now;
@@ -238,11 +255,11 @@ impl RetentionState {
         self.last_import_at > 0 && self.now - self.last_import_at < IMPORT_EFFECT_MS
     }
 
-    /// Records a deletion by the size limit: of the days before `until`, for the series whose
+    /// Records that the size limit has deleted the days before `until`, for the series whose
     /// retention is at most `class` ms.
-    pub(super) fn apply_size_cut(&mut self, class: i64, until: i64) {
+    pub(super) fn record_size_limit_deletion(&mut self, class: i64, until: i64) {
         let floor = until.saturating_mul(DAY_MS);
-        if self.rules.retention_classes(self.retention.value).last() == Some(&class) {
+        if self.rules.distinct_retention_periods(self.retention.value).last() == Some(&class) {
             self.size_cutoff = floor;
         } else {
             self.class_cutoffs.insert(class, floor);
@@ -252,7 +269,7 @@ impl RetentionState {
 
     /// Describes the samples that the size limit has deleted within their retention. Empty if there
     /// are none.
-    pub(super) fn describe_size_cuts(&self) -> String {
+    pub(super) fn format_size_limit_deletions(&self) -> String {
         let longest = self.rules.longest_retention(self.retention.value);
         let global_cut = (self.size_cutoff > 0 && (longest == 0 || self.size_cutoff > self.now - longest))
             .then(|| format!("all samples before {}", format_day(day_number(self.size_cutoff))));
@@ -268,23 +285,23 @@ impl RetentionState {
         global_cut.into_iter().chain(class_cuts).collect::<Vec<_>>().join(", and ")
     }
 
-    /// Returns the lowest retention floor at `now` among the series whose retention is `class` ms:
-    /// the beginning of a day, or `i64::MIN`.
-    pub(super) fn class_floor(&self, now: i64, class: i64) -> i64 {
-        let tables = self.rules.tables_with_watermarks(self.retention.value, &self.watermarks);
+    /// Returns the earliest timestamp that is retained at `now` for any series whose retention is
+    /// `class` ms: the beginning of a day, or `i64::MIN`.
+    pub(super) fn lowest_floor_for_retention_period(&self, now: i64, class: i64) -> i64 {
+        let tables = self.rules.retention_rules_with_watermarks(self.retention.value, &self.watermarks);
         let rule_floors = tables
             .iter()
             .flatten()
             .filter(|rule| rule.retention_ms == class)
-            .map(|rule| self.rule_floor(now, rule));
-        rule_floors
-            .min()
-            .unwrap_or_else(|| self.floor_with_size_cutoffs(class, oldest_retained_day_start(now, class)))
+            .map(|rule| self.retention_floor_of_rule(now, rule));
+        rule_floors.min().unwrap_or_else(|| {
+            self.raise_floor_to_size_limit_cutoffs(class, oldest_retained_day_start(now, class))
+        })
     }
 
     /// Returns a copy of the retention state for a forecast, assuming that aggregations that are up
     /// to date stay so for `days` more days.
-    pub(super) fn with_advanced_watermarks(&self, days: i64) -> Self {
+    pub(super) fn with_forecast_aggregation_progress(&self, days: i64) -> Self {
         let mut later = self.clone();
         for watermark in
             later.watermarks.values_mut().filter(|watermark| watermark.until >= self.now - 2 * DAY_MS)
@@ -294,27 +311,30 @@ impl RetentionState {
         later
     }
 
-    fn rule_floor(&self, now: i64, rule: &HeldRule) -> i64 {
-        self.floor_with_size_cutoffs(
+    fn retention_floor_of_rule(&self, now: i64, rule: &HeldRule) -> i64 {
+        self.raise_floor_to_size_limit_cutoffs(
             rule.retention_ms,
             rule.retention_floor(|time| oldest_retained_day_start(now, time)),
         )
     }
 
-    fn floor_with_size_cutoffs(&self, class: i64, floor: i64) -> i64 {
+    fn raise_floor_to_size_limit_cutoffs(&self, class: i64, floor: i64) -> i64 {
         self.class_cutoffs.range(class..).map(|(_, cut)| *cut).fold(floor, i64::max)
     }
 
     /// Returns the per-series retention floors that are currently in force.
-    pub(super) fn series_floors(&self) -> SeriesFloors {
+    pub(super) fn per_series_retention_floors(&self) -> SeriesFloors {
         let floors = |rules: Vec<HeldRule>| {
             SelectorTable(
-                rules.iter().map(|rule| (rule.selector.clone(), self.rule_floor(self.now, rule))).collect(),
+                rules
+                    .iter()
+                    .map(|rule| (rule.selector.clone(), self.retention_floor_of_rule(self.now, rule)))
+                    .collect(),
             )
         };
         SeriesFloors(
             self.rules
-                .tables_with_watermarks(self.retention.value, &self.watermarks)
+                .retention_rules_with_watermarks(self.retention.value, &self.watermarks)
                 .into_iter()
                 .map(floors)
                 .collect(),
@@ -323,13 +343,13 @@ impl RetentionState {
 
     /// Returns the floor in force, in ms: older samples are rejected, and whole days before it are
     /// deleted. `i64::MIN` = all samples are kept.
-    pub(crate) fn floor(&self) -> i64 {
-        self.floor_at(self.now, self.rules.longest_retention(self.retention.value))
+    pub(crate) fn retention_floor(&self) -> i64 {
+        self.retention_floor_at(self.now, self.rules.longest_retention(self.retention.value))
     }
 
     /// Returns the timestamp before which samples have expired at the time `now`, given a retention
     /// of `retention` ms and the size limit's cutoff.
-    pub(crate) fn floor_at(&self, now: i64, retention: i64) -> i64 {
+    pub(crate) fn retention_floor_at(&self, now: i64, retention: i64) -> i64 {
         let age_cutoff = if retention == 0 { 0 } else { now.saturating_sub(retention) };
         match age_cutoff.max(self.size_cutoff) {
             ..=0 => i64::MIN,
@@ -337,25 +357,28 @@ impl RetentionState {
         }
     }
 
-    /// Returns whether a shard's floor is higher than the settings and clocks justify, because a
-    /// clock was wrong when it was set or the retention has been lengthened since. Such a floor is
-    /// lowered.
-    pub(crate) fn is_floor_too_high(&self, floor: i64) -> bool {
+    /// Returns whether a shard's retention floor (its oldest retained timestamp) is later than the
+    /// settings and clocks justify, because a clock was wrong when it was set or the retention has
+    /// been lengthened since. Such a floor is lowered.
+    pub(crate) fn is_retention_floor_too_high(&self, floor: i64) -> bool {
         floor
             > self
-                .floor_at(self.wall_time, self.rules.longest_retention(self.retention.value))
+                .retention_floor_at(self.wall_time, self.rules.longest_retention(self.retention.value))
                 .saturating_add(JITTER_MS)
     }
 
-    /// Returns whether this state differs enough from `stored` to be stored again. Other nodes
-    /// follow the stored record, and a new leader resumes from it.
-    pub(crate) fn differs_significantly(&self, stored: &Self) -> bool {
+    /// Returns whether this retention state differs enough from `stored` to be persisted again.
+    /// Other nodes follow the persisted state, and a new leader resumes from it.
+    pub(crate) fn differs_enough_to_persist(&self, stored: &Self) -> bool {
         const HOUR_MS: i64 = 3_600_000;
         let is_far_apart = |a: i64, b: i64| a.abs_diff(b) >= HOUR_MS.unsigned_abs();
         (self.retention.value, self.retention.next, self.size_cutoff)
             != (stored.retention.value, stored.retention.next, stored.size_cutoff)
             || (self.limit.value, self.limit.next) != (stored.limit.value, stored.limit.next)
-            || self.rules.rule_tables().ne(stored.rules.rule_tables())
+            || self
+                .rules
+                .current_and_replaced_retention_rules()
+                .ne(stored.rules.current_and_replaced_retention_rules())
             || self.is_limit_suspended != stored.is_limit_suspended
             || is_far_apart(self.now, stored.now)
             || is_far_apart(self.wall_time, stored.wall_time)
@@ -363,7 +386,7 @@ impl RetentionState {
 
     /// Encodes the retention record as `key value` lines, starting with the version.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        fn encode_setting<T: Display>(key: &str, held: &DelayedSetting<T>) -> String {
+        fn encode_delayed_setting<T: Display>(key: &str, held: &DelayedSetting<T>) -> String {
             format!("{key} {}\n{key}-next {}\n{key}-waited {}\n", held.value, held.next, held.waited)
         }
 
@@ -390,8 +413,8 @@ impl RetentionState {
         size.extend(class_cuts.iter().map(|(class, cut)| format!("class-cut {class} {cut}\n")));
         (times
             + &size
-            + &encode_setting("retention", retention)
-            + &encode_setting("limit", limit)
+            + &encode_delayed_setting("retention", retention)
+            + &encode_delayed_setting("limit", limit)
             + &rules.encode())
             .into_bytes()
     }
@@ -399,19 +422,19 @@ impl RetentionState {
     /// Decodes a record, ignoring unknown lines. Returns `None` if it is corrupt or has an unknown
     /// version.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        fn parse_value<T: FromStr>(text: &str, key: &str) -> Option<T> {
+        fn parse_value_of_key<T: FromStr>(text: &str, key: &str) -> Option<T> {
             text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))?.parse().ok()
         }
-        fn parse_setting<T: FromStr>(text: &str, key: &str) -> Option<DelayedSetting<T>> {
+        fn parse_delayed_setting<T: FromStr>(text: &str, key: &str) -> Option<DelayedSetting<T>> {
             Some(DelayedSetting {
-                value: parse_value(text, key)?,
-                next: parse_value(text, &format!("{key}-next"))?,
-                waited: parse_value(text, &format!("{key}-waited"))?,
+                value: parse_value_of_key(text, key)?,
+                next: parse_value_of_key(text, &format!("{key}-next"))?,
+                waited: parse_value_of_key(text, &format!("{key}-waited"))?,
             })
         }
 
         let text = std::str::from_utf8(bytes).ok()?;
-        if parse_value::<String>(text, "version")? != VERSION {
+        if parse_value_of_key::<String>(text, "version")? != VERSION {
             return None;
         }
 
@@ -421,16 +444,16 @@ impl RetentionState {
         });
         Some(Self {
             class_cutoffs: class_cuts.collect::<Option<_>>()?,
-            last_size_deletion_at: parse_value(text, "last-cut-at").unwrap_or(0),
-            last_import_at: parse_value(text, "last-import-at").unwrap_or(0),
-            is_limit_suspended: parse_value(text, "limit-suspended").unwrap_or(false),
+            last_size_deletion_at: parse_value_of_key(text, "last-cut-at").unwrap_or(0),
+            last_import_at: parse_value_of_key(text, "last-import-at").unwrap_or(0),
+            is_limit_suspended: parse_value_of_key(text, "limit-suspended").unwrap_or(false),
             within_limit_for: 0,
-            now: parse_value(text, "now")?,
-            wall_time: parse_value(text, "clocks")?,
-            since_clock_jump: parse_value(text, "waited")?,
-            retention: parse_setting(text, "retention")?,
-            limit: parse_setting(text, "limit")?,
-            size_cutoff: parse_value(text, "cut")?,
+            now: parse_value_of_key(text, "now")?,
+            wall_time: parse_value_of_key(text, "clocks")?,
+            since_clock_jump: parse_value_of_key(text, "waited")?,
+            retention: parse_delayed_setting(text, "retention")?,
+            limit: parse_delayed_setting(text, "limit")?,
+            size_cutoff: parse_value_of_key(text, "cut")?,
             rules: RetentionRules::decode(text)?,
             watermarks: Watermarks::new(),
         })
@@ -493,7 +516,7 @@ mod tests {
             for _ in 0..ms / MINUTE {
                 self.now += MINUTE;
                 self.requested.now = self.now + skew;
-                self.state.advance_time_and_settings(&self.requested, MINUTE);
+                self.state.update_retention_time_and_settings(&self.requested, MINUTE);
                 assert!(self.state.now <= self.now.max(self.requested.now));
                 // Round-trip the state through its encoding, as when the next leader resumes from
                 // the stored record.
@@ -503,8 +526,8 @@ mod tests {
 
         /// Returns the effective retention in ms: how far the retention floor is behind the true
         /// time.
-        fn retained_ms(&self) -> i64 {
-            self.now - self.state.floor()
+        fn effective_retention_ms(&self) -> i64 {
+            self.now - self.state.retention_floor()
         }
     }
 
@@ -512,26 +535,29 @@ mod tests {
     fn clocks_ahead_for_less_than_a_day_delete_nothing() {
         let mut world = SimulatedCluster::new();
         world.run_with_clock_skew(DAY_MS - MINUTE, 40 * DAY_MS);
-        assert_eq!(world.retained_ms(), 15 * DAY_MS);
+        assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
         world.run_with_clock_skew(MINUTE, 0);
-        assert_eq!((world.retained_ms(), world.state.wall_time), (15 * DAY_MS, world.now));
-        assert!(world.state.is_floor_too_high(world.now), "a floor that was set by such a clock is lowered");
+        assert_eq!((world.effective_retention_ms(), world.state.wall_time), (15 * DAY_MS, world.now));
         assert!(
-            !world.state.is_floor_too_high(world.now - 15 * DAY_MS)
-                && !world.state.is_floor_too_high(i64::MIN)
+            world.state.is_retention_floor_too_high(world.now),
+            "a floor that was set by such a clock is lowered"
+        );
+        assert!(
+            !world.state.is_retention_floor_too_high(world.now - 15 * DAY_MS)
+                && !world.state.is_retention_floor_too_high(i64::MIN)
         );
 
         // Repeated, ever larger clock jumps delete nothing, because each jump restarts the delay.
         for days in 1..40 {
             world.run_with_clock_skew(20 * HOUR, days * DAY_MS);
-            assert_eq!(world.retained_ms(), 15 * DAY_MS, "{days} days ahead");
+            assert_eq!(world.effective_retention_ms(), 15 * DAY_MS, "{days} days ahead");
         }
         world.run_with_clock_skew(MINUTE, 0);
 
         // Wall clocks that run ten times too fast delete nothing early.
         for tick in 1..600 {
             world.run_with_clock_skew(MINUTE, tick * 9 * MINUTE);
-            assert_eq!(world.retained_ms(), 15 * DAY_MS);
+            assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
         }
     }
 
@@ -542,50 +568,50 @@ mod tests {
         world.state = RetentionState::new(&world.requested, None);
         world.run_with_clock_skew(MINUTE, 40 * DAY_MS);
         world.run_with_clock_skew(MINUTE, 0);
-        assert_eq!(world.retained_ms(), 15 * DAY_MS);
+        assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
 
         // Repeat the first start with a clock that is ahead, now with existing data, as from a
         // version without a retention record or from an old copy.
         world.requested.now += 40 * DAY_MS;
         world.state = RetentionState::new(&world.requested, Some(world.now));
         world.run_with_clock_skew(DAY_MS, 40 * DAY_MS);
-        assert_eq!(world.retained_ms(), 15 * DAY_MS);
+        assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
         world.run_with_clock_skew(MINUTE, 40 * DAY_MS);
         assert_eq!(
-            world.retained_ms(),
+            world.effective_retention_ms(),
             -25 * DAY_MS,
             "clocks that stay ahead for more than a day are trusted"
         );
     }
 
     #[test]
-    fn new_leader_resumes_from_the_stored_record() {
+    fn new_leader_resumes_from_the_stored_retention_state() {
         let mut world = SimulatedCluster::new();
         world.run_with_clock_skew(20 * HOUR, 40 * DAY_MS);
 
         // A new leader resumes from a retention record that was stored ten minutes ago.
         world.now += 10 * MINUTE;
         world.requested.now += 10 * MINUTE;
-        world.state.resume_from_record(world.requested.now, 11 * MINUTE);
+        world.state.resume_from_stored_retention_state(world.requested.now, 11 * MINUTE);
         world.run_with_clock_skew(MINUTE, 40 * DAY_MS);
-        assert_eq!((world.retained_ms(), world.state.since_clock_jump), (15 * DAY_MS, 20 * HOUR));
+        assert_eq!((world.effective_retention_ms(), world.state.since_clock_jump), (15 * DAY_MS, 20 * HOUR));
 
         // Wall clocks that are ahead when a new leader resumes advance the retention time by at
         // most `max_elapsed`.
         let mut world = SimulatedCluster::new();
-        world.state.resume_from_record(world.now + 40 * DAY_MS, 11 * MINUTE);
-        assert_eq!(world.retained_ms(), 15 * DAY_MS - 11 * MINUTE);
+        world.state.resume_from_stored_retention_state(world.now + 40 * DAY_MS, 11 * MINUTE);
+        assert_eq!(world.effective_retention_ms(), 15 * DAY_MS - 11 * MINUTE);
     }
 
     #[test]
     fn clocks_that_are_behind_temporarily_extend_the_retention() {
         let mut world = SimulatedCluster::new();
         world.run_with_clock_skew(10 * MINUTE, -30 * DAY_MS);
-        assert_eq!(world.retained_ms(), 45 * DAY_MS);
+        assert_eq!(world.effective_retention_ms(), 45 * DAY_MS);
         world.run_with_clock_skew(DAY_MS, 0);
-        assert_eq!(world.retained_ms(), 45 * DAY_MS);
+        assert_eq!(world.effective_retention_ms(), 45 * DAY_MS);
         world.run_with_clock_skew(MINUTE, 0);
-        assert_eq!(world.retained_ms(), 15 * DAY_MS);
+        assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
     }
 
     #[test]
@@ -594,36 +620,36 @@ mod tests {
         world.requested.retention = DAY_MS;
         world.run_with_clock_skew(DAY_MS, 0);
         assert_eq!(
-            (world.retained_ms(), world.state.retention.next != world.state.retention.value),
+            (world.effective_retention_ms(), world.state.retention.next != world.state.retention.value),
             (15 * DAY_MS, true)
         );
 
-        // An even shorter retention restarts the delay.
+        // Requesting an even shorter retention restarts the delay before it takes effect.
         world.requested.retention = HOUR;
         world.run_with_clock_skew(DAY_MS, 0);
-        assert_eq!(world.retained_ms(), 15 * DAY_MS);
+        assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
 
         world.requested.retention = 15 * DAY_MS;
         world.run_with_clock_skew(2 * DAY_MS, 0);
         assert_eq!(
-            (world.retained_ms(), world.state.retention.next != world.state.retention.value),
+            (world.effective_retention_ms(), world.state.retention.next != world.state.retention.value),
             (15 * DAY_MS, false)
         );
 
         // A shorter retention that is not reverted takes effect after the configured delay.
         (world.requested.retention, world.requested.delay) = (DAY_MS, 10 * MINUTE);
         world.run_with_clock_skew(10 * MINUTE, 0);
-        assert_eq!(world.retained_ms(), 15 * DAY_MS);
+        assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
         world.run_with_clock_skew(MINUTE, 0);
-        assert_eq!(world.retained_ms(), DAY_MS);
-        assert!(!world.state.is_floor_too_high(world.state.floor()));
+        assert_eq!(world.effective_retention_ms(), DAY_MS);
+        assert!(!world.state.is_retention_floor_too_high(world.state.retention_floor()));
 
         // A longer retention applies immediately and reveals the samples that are still stored.
-        let floor = world.state.floor();
+        let floor = world.state.retention_floor();
         world.requested.retention = 0;
         world.run_with_clock_skew(MINUTE, 0);
-        assert_eq!(world.state.floor(), i64::MIN);
-        assert!(world.state.is_floor_too_high(floor));
+        assert_eq!(world.state.retention_floor(), i64::MIN);
+        assert!(world.state.is_retention_floor_too_high(floor));
 
         world.requested.retention = 15 * DAY_MS;
         world.run_with_clock_skew(MINUTE, 0);
@@ -648,10 +674,10 @@ mod tests {
         assert_eq!(world.state.limit.value, limit("1GiB"));
 
         world.state.size_cutoff = world.now - DAY_MS;
-        assert_eq!(world.retained_ms(), DAY_MS);
+        assert_eq!(world.effective_retention_ms(), DAY_MS);
         (world.requested.limit, world.requested.is_within_limit) = (SizeLimit::None, true);
         world.run_with_clock_skew(MINUTE, 0);
-        assert_eq!((world.state.limit.value, world.retained_ms()), (SizeLimit::None, 15 * DAY_MS));
+        assert_eq!((world.state.limit.value, world.effective_retention_ms()), (SizeLimit::None, 15 * DAY_MS));
 
         (world.requested.limit, world.requested.is_within_limit) = (limit("1GiB"), false);
         assert_eq!(RetentionState::new(&world.requested, None).limit.value, SizeLimit::None);
@@ -668,12 +694,12 @@ mod tests {
     }
 
     #[test]
-    fn a_suspended_limit_applies_only_once_the_data_fits() {
+    fn a_suspended_size_limit_applies_only_once_the_data_fits() {
         let mut world = SimulatedCluster::new();
         world.requested.limit = SizeLimit::Bytes(1000);
         world.run_with_clock_skew(MINUTE, 0);
 
-        world.state.suspend_limit();
+        world.state.suspend_retention_size_limit();
         world.requested.is_within_limit = false;
         world.run_with_clock_skew(3 * DAY_MS, 0);
         assert_eq!(world.state.limit.value, SizeLimit::None);
@@ -686,8 +712,8 @@ mod tests {
     #[test]
     fn lower_size_limit_configured_after_a_restore_is_also_suspended() {
         let mut world = SimulatedCluster::new();
-        world.state.suspend_limit();
-        world.state.advance_time_and_settings(&world.requested, 10_000);
+        world.state.suspend_retention_size_limit();
+        world.state.update_retention_time_and_settings(&world.requested, 10_000);
 
         world.requested.limit = SizeLimit::Bytes(1000);
         world.requested.is_within_limit = false;
@@ -698,13 +724,13 @@ mod tests {
     #[test]
     fn import_stays_recent_for_a_day_or_until_the_size_limit_is_lowered() {
         let mut world = SimulatedCluster::new();
-        assert!(world.state.record_import() && !world.state.record_import());
+        assert!(world.state.record_last_import_time() && !world.state.record_last_import_time());
         world.run_with_clock_skew(DAY_MS - MINUTE, 0);
         assert!(world.state.has_recent_import());
         world.run_with_clock_skew(MINUTE, 0);
         assert!(!world.state.has_recent_import());
 
-        assert!(world.state.record_import());
+        assert!(world.state.record_last_import_time());
         world.requested = RequestedRetention {
             limit: SizeLimit::Bytes(1000),
             is_within_limit: false,
@@ -716,15 +742,15 @@ mod tests {
     }
 
     #[test]
-    fn records_round_trip_and_corrupt_ones_are_rejected() {
+    fn retention_state_round_trips_and_corrupt_encodings_are_rejected() {
         let mut state = SimulatedCluster::new().state;
         state.limit.next = SizeLimit::Percent(12.5);
         let mut bytes = state.encode();
         bytes.extend_from_slice(b"colour red\n");
         assert_eq!(RetentionState::decode(&bytes), Some(state.clone()));
         assert!(
-            state.differs_significantly(&SimulatedCluster::new().state)
-                && !state.differs_significantly(&state)
+            state.differs_enough_to_persist(&SimulatedCluster::new().state)
+                && !state.differs_enough_to_persist(&state)
         );
         assert_eq!(RetentionState::decode(b"version 2\n"), None);
         assert_eq!(RetentionState::decode(b""), None);

@@ -27,19 +27,19 @@ const STEP_BYTES: u64 = 1 << 20;
 /// more than half of the interval.
 const MIN_BYTES_PER_SECOND: u64 = 8 << 20;
 
-/// A unit of data that is scrubbed in one pass.
+/// A unit of stored data that is scrubbed (read to detect corruption) in one pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ScrubTarget {
     Day(ShardId, i64),
-    /// The data of a shard that belongs to no day.
+    /// The data of a shard that is not partitioned by day.
     State(ShardId),
     Log,
 }
 
 impl ScrubTarget {
-    /// Returns the fixed offset in ms at which this part is scrubbed within each interval of
+    /// Returns the fixed offset in ms at which this data is scrubbed within each scrub interval of
     /// `interval_ms`.
-    fn offset_in_interval(self, interval_ms: i64) -> i64 {
+    fn offset_in_scrub_interval(self, interval_ms: i64) -> i64 {
         let (shard, day) = match self {
             Self::Day(shard, day) => (u64::from(shard.0), day.cast_unsigned()),
             Self::State(shard) => (u64::from(shard.0), u64::MAX),
@@ -50,17 +50,17 @@ impl ScrubTarget {
         ((mixed ^ mixed >> 32) % interval_ms.unsigned_abs()).cast_signed()
     }
 
-    /// Returns whether this part's scheduled time is after `last` and no later than `now`, both in
-    /// ms.
-    fn is_due(self, interval_ms: i64, last: i64, now: i64) -> bool {
-        let offset = self.offset_in_interval(interval_ms);
+    /// Returns whether this data is scheduled to be scrubbed after `last` and no later than `now`,
+    /// both in ms.
+    fn is_due_for_scrub(self, interval_ms: i64, last: i64, now: i64) -> bool {
+        let offset = self.offset_in_scrub_interval(interval_ms);
         (now - offset).div_euclid(interval_ms) > (last - offset).div_euclid(interval_ms)
     }
 }
 
 /// Lists the units in which this node's data is scrubbed: each day and the remaining state of every
 /// shard, and the WAL.
-fn list_scrub_parts(local: &LocalShards) -> Vec<ScrubTarget> {
+fn list_data_to_scrub(local: &LocalShards) -> Vec<ScrubTarget> {
     let shard_parts = local.ready_shards().into_iter().flat_map(|(id, handle)| {
         let days = handle.shard.stored_days().into_iter().map(move |day| ScrubTarget::Day(id, day));
         days.chain([ScrubTarget::State(id)])
@@ -81,10 +81,10 @@ pub(crate) fn describe_scrub_progress(local: &LocalShards) -> String {
 
     let interval_ms = nonzero_millis(context.config.scrub_every);
     let now = context.clock.now_ms();
-    let parts = list_scrub_parts(local);
+    let parts = list_data_to_scrub(local);
     let done = parts
         .iter()
-        .filter(|part| part.offset_in_interval(interval_ms) <= now.rem_euclid(interval_ms))
+        .filter(|part| part.offset_in_scrub_interval(interval_ms) <= now.rem_euclid(interval_ms))
         .count();
     format!(
         "{done} of {} parts read in this round of {}, {} MiB since the start; {}",
@@ -108,8 +108,8 @@ pub(crate) fn start_scrubbing(local: &Arc<LocalShards>) {
     let local = Arc::clone(local);
     local.context.raft.data_runtime.clone().spawn(async move {
         let progress_file = ProgressFile(local.context.data_dir.dir().join("scrubbed"));
-        let mut last = progress_file.read_progress().unwrap_or_else(|| local.context.clock.now_ms());
-        progress_file.write_progress(last);
+        let mut last = progress_file.read_scrub_progress().unwrap_or_else(|| local.context.clock.now_ms());
+        progress_file.write_scrub_progress(last);
 
         while !local.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(MAX_POLL_INTERVAL.min(interval / 20)).await;
@@ -118,31 +118,32 @@ pub(crate) fn start_scrubbing(local: &Arc<LocalShards>) {
             // Clamp the time of the last scrub check, because the clock may have been ahead, or the
             // node may have been down for more than a scrub interval.
             last = last.clamp(now.saturating_sub(interval_ms), now);
-            for part in
-                list_scrub_parts(&local).into_iter().filter(|part| part.is_due(interval_ms, last, now))
+            for part in list_data_to_scrub(&local)
+                .into_iter()
+                .filter(|part| part.is_due_for_scrub(interval_ms, last, now))
             {
-                if let Err(failure) = scrub_part(&local, part).await {
+                if let Err(failure) = scrub_shard_data_or_wal(&local, part).await {
                     tracing::warn!(?part, error = %failure, "failed to scrub part of the stored data");
                 }
             }
 
             last = now;
-            progress_file.write_progress(last);
+            progress_file.write_scrub_progress(last);
         }
     });
 }
 
-/// The file that records the time in ms up to which all due parts were scrubbed.
+/// The file that records the time in ms up to which all scheduled scrubs have run.
 struct ProgressFile(PathBuf);
 
 impl ProgressFile {
-    fn read_progress(&self) -> Option<i64> {
+    fn read_scrub_progress(&self) -> Option<i64> {
         std::fs::read_to_string(&self.0).ok()?.trim().parse().ok()
     }
 
-    fn write_progress(&self, last: i64) {
-        // The progress file is not synced: if this write is lost, a few parts are merely scrubbed
-        // again.
+    fn write_scrub_progress(&self, last: i64) {
+        // The scrub progress file is not synced: if this write is lost, some data is merely
+        // scrubbed again.
         if let Err(error) = std::fs::write(&self.0, format!("{last}\n")) {
             tracing::debug!(%error, "failed to record scrub progress");
         }
@@ -159,11 +160,11 @@ async fn throttle_reads(context: &Context, bytes: u64) {
     .await;
 }
 
-async fn scrub_part(local: &Arc<LocalShards>, part: ScrubTarget) -> Result<(), Failure> {
+async fn scrub_shard_data_or_wal(local: &Arc<LocalShards>, part: ScrubTarget) -> Result<(), Failure> {
     let (ScrubTarget::Day(id, _) | ScrubTarget::State(id)) = part else {
         return scrub_wal_and_meta(local).await;
     };
-    // The replica may have been moved off this node since the parts to scrub were listed.
+    // The replica may have been moved off this node since the data to scrub was listed.
     let Some(handle) = local.ready_replica(id) else { return Ok(()) };
     let context = &local.context;
     let shard = &handle.shard;
@@ -173,11 +174,12 @@ async fn scrub_part(local: &Arc<LocalShards>, part: ScrubTarget) -> Result<(), F
     if let Some(digest) = local.digests.get(shard, day).filter(|_| shard.is_fully_in_day_file(day)) {
         // Reuse the cached digest: an unchanged day file with valid checksums still has the same
         // samples.
-        local.digests.set_digest(id, day, Some(digest));
+        local.digests.set_day_digest(id, day, Some(digest));
     } else if shard.is_day_over(day) {
         let digest =
-            day_digests::compute_digest(context, shard, day, |bytes| throttle_reads(context, bytes)).await?;
-        local.digests.set_digest(id, day, digest);
+            day_digests::compute_day_digest(context, shard, day, |bytes| throttle_reads(context, bytes))
+                .await?;
+        local.digests.set_day_digest(id, day, digest);
     }
     Ok(())
 }
@@ -204,13 +206,13 @@ async fn scrub_wal_and_meta(local: &Arc<LocalShards>) -> Result<(), Failure> {
     let store = Arc::clone(&context.store);
     context.raft.pool.run_blocking(move || store.meta_table().scan_by_prefix(b"").map(drop)).await??;
 
-    for (group, state, _) in context.log.list_groups() {
-        if let Err(error) = verify_group_log(context, group, state.first).await? {
+    for (group, state, _) in context.log.list_raft_groups() {
+        if let Err(error) = verify_raft_group_wal(context, group, state.first).await? {
             tracing::error!(%error, "the WAL is corrupt; flushing the applied state and discarding the WAL up to that point");
-            flush_and_purge(local, group).await?;
-            let Err(error) = verify_group_log(context, group, 0).await? else { continue };
+            flush_state_and_purge_wal(local, group).await?;
+            let Err(error) = verify_raft_group_wal(context, group, 0).await? else { continue };
             let shard =
-                context.groups.read().get(&group.0).and_then(|running| match running.apply_target() {
+                context.groups.read().get(&group.0).and_then(|running| match running.state_machine() {
                     Target::Shard(shard) => Some(shard.id()),
                     Target::Meta(_) => None,
                 });
@@ -223,7 +225,7 @@ async fn scrub_wal_and_meta(local: &Arc<LocalShards>) -> Result<(), Failure> {
 }
 
 /// Verifies a group's WAL entries from `index` on. Corruption is returned as the inner error.
-async fn verify_group_log(
+async fn verify_raft_group_wal(
     context: &Context,
     group: GroupId,
     mut index: u64,
@@ -244,10 +246,10 @@ async fn verify_group_log(
 
 /// Flushes the state that a group has applied, and purges the WAL entries that this makes
 /// unnecessary.
-async fn flush_and_purge(local: &LocalShards, group: GroupId) -> Result<(), Failure> {
+async fn flush_state_and_purge_wal(local: &LocalShards, group: GroupId) -> Result<(), Failure> {
     let running = local.context.groups.read().get(&group.0).cloned();
     let Some(running) = running else { return Ok(()) };
-    let target = running.apply_target().clone();
+    let target = running.state_machine().clone();
     let flush = move || match target {
         Target::Shard(shard) => shard.flush().map(drop),
         Target::Meta(store) => store.meta_table().flush().map(drop),
@@ -261,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_part_is_scrubbed_once_per_interval() {
+    fn each_shard_day_and_the_wal_are_scrubbed_once_per_interval() {
         const INTERVAL_MS: i64 = 7 * 86_400_000;
         let parts: Vec<ScrubTarget> = (0..40)
             .flat_map(|shard| (20_000..20_015).map(move |day| ScrubTarget::Day(ShardId(shard), day)))
@@ -275,7 +277,8 @@ mod tests {
         for step in 0..INTERVAL_MS / hour * 2 {
             let last = start + step * hour;
             let now = start + (step + 1) * hour;
-            let due = parts.iter().enumerate().filter(|(_, part)| part.is_due(INTERVAL_MS, last, now));
+            let due =
+                parts.iter().enumerate().filter(|(_, part)| part.is_due_for_scrub(INTERVAL_MS, last, now));
             busiest = busiest.max(due.map(|(at, _)| scrub_counts[at] += 1).count());
         }
 

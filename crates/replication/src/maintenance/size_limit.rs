@@ -13,7 +13,7 @@ use super::size_plan::{DiskUsage, FORECAST_DAYS};
 use crate::shard::LocalShards;
 use crate::shard::day_digests::format_day;
 
-/// The size of this node's data compared with the limit.
+/// The size of this node's data compared with its `retention-size` limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SizeStatus {
     pub(super) used: u64,
@@ -25,8 +25,9 @@ pub(super) struct SizeStatus {
 /// retention), because computing it reads each day's index.
 #[derive(Default)]
 pub(super) struct SizeLimiter {
-    /// For each retention class except the longest, series floors that mark the series of that
-    /// class and of all shorter ones as expired. Used to measure the size of each class.
+    /// For each retention class (series with the same retention) except the longest, expiry times
+    /// that mark the series of that class and of all shorter ones as expired. Used to measure the
+    /// size of each class.
     selections: Vec<SeriesFloors>,
     /// The bytes of each retention class, by shard and day. An entry is valid while its sum equals
     /// the size of the day.
@@ -34,16 +35,16 @@ pub(super) struct SizeLimiter {
 }
 
 impl SizeLimiter {
-    /// Records a deletion of the oldest data if this node exceeds the size limit. `record` is the
-    /// stored encoding of `state`.
-    pub(super) async fn enforce_limit(
+    /// If this node exceeds `retention-size`, schedules the deletion of the oldest data in the
+    /// cluster's retention state. `record` is the stored encoding of that `state`.
+    pub(super) async fn enforce_retention_size_limit(
         &mut self,
         local: &LocalShards,
         record: Vec<u8>,
         state: &RetentionState,
     ) -> SizeStatus {
-        let (days, used) = estimate_day_sizes(local, day_number(state.floor()));
-        let limit = local.disk_size.limit_bytes(local, state.limit.value, used).await;
+        let (days, used) = estimate_day_sizes(local, day_number(state.retention_floor()));
+        let limit = local.disk_size.resolve_size_limit_to_bytes(local, state.limit.value, used).await;
         let limit = limit.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to determine this node's retention-size; will retry");
             None
@@ -54,29 +55,29 @@ impl SizeLimiter {
         let is_near = |limit: &u64| used + daily * FORECAST_DAYS.unsigned_abs() > *limit;
         let Some(limit) = limit.filter(is_near) else { return status };
 
-        let usage = self.measure_usage(local, state);
-        status.days_until_full = usage.days_until_full(state, limit);
-        let Some(cut) = usage.plan_next_deletion(state, limit) else { return status };
+        let usage = self.measure_disk_usage_by_retention_class(local, state);
+        status.days_until_full = usage.days_until_size_limit_exceeded(state, limit);
+        let Some(cut) = usage.plan_next_size_limit_deletion(state, limit) else { return status };
 
         // An import can exceed the limit because it checks only an estimate of its size: its days
         // can grow when they are sealed, since each day file repeats the labels.
         let is_from_import = state.has_recent_import();
         let mut new = state.clone();
         if is_from_import {
-            new.suspend_limit();
+            new.suspend_retention_size_limit();
         } else {
-            new.apply_size_cut(cut.class, cut.until);
+            new.record_size_limit_deletion(cut.class, cut.until);
         }
 
         let used = size::format(used);
         let limit = size::format(limit);
-        match retention_record::replace_record(&local.context, Some(record), &new).await {
+        match retention_record::compare_and_swap_retention_record(&local.context, Some(record), &new).await {
             Ok(true) if is_from_import => {
                 tracing::warn!(%used, %limit, "this node's data exceeds retention-size after an import; suspending the limit");
             }
             Ok(true) => {
                 local.context.metrics.retention.size_deletions.inc();
-                tracing::warn!(%used, %limit, "this node's data exceeds retention-size; deleting {}", new.describe_size_cuts());
+                tracing::warn!(%used, %limit, "this node's data exceeds retention-size; deleting {}", new.format_size_limit_deletions());
             }
             // The retention record was changed concurrently, so the next retention check decides
             // again.
@@ -86,11 +87,17 @@ impl SizeLimiter {
         status
     }
 
-    fn measure_usage(&mut self, local: &LocalShards, state: &RetentionState) -> DiskUsage {
+    fn measure_disk_usage_by_retention_class(
+        &mut self,
+        local: &LocalShards,
+        state: &RetentionState,
+    ) -> DiskUsage {
         let default = state.retention.value;
-        let classes = state.rules.retention_classes(default);
+        let classes = state.rules.distinct_retention_periods(default);
         let select = |class: &i64| {
-            state.rules.series_floors(default, |time| if time <= *class { i64::MAX } else { i64::MIN })
+            state.rules.per_series_retention_cutoffs(default, |time| {
+                if time <= *class { i64::MAX } else { i64::MIN }
+            })
         };
         let selections: Vec<SeriesFloors> = classes[..classes.len() - 1].iter().map(select).collect();
 
@@ -103,10 +110,12 @@ impl SizeLimiter {
         let mut usage = DiskUsage { classes, ..DiskUsage::default() };
         for (id, handle) in local.ready_shards() {
             let shard = &handle.shard;
-            usage.other_bytes += shard.state_bytes();
-            for day in shard.stored_days().into_iter().filter(|day| *day >= day_number(state.floor())) {
+            usage.other_bytes += shard.persisted_head_bytes();
+            for day in
+                shard.stored_days().into_iter().filter(|day| *day >= day_number(state.retention_floor()))
+            {
                 let cached = previous.remove(&(id, day));
-                let cached = cached.filter(|bytes| bytes.iter().sum::<u64>() == shard.day_bytes(day));
+                let cached = cached.filter(|bytes| bytes.iter().sum::<u64>() == shard.disk_bytes_of_day(day));
                 let bytes = match cached.map_or_else(|| self.day_bytes_by_retention_class(shard, day), Ok) {
                     Ok(bytes) => bytes,
                     Err(error) => {
@@ -123,11 +132,11 @@ impl SizeLimiter {
     }
 
     fn day_bytes_by_retention_class(&self, shard: &Shard, day: i64) -> Result<Vec<u64>, Failure> {
-        let total = shard.day_bytes(day);
+        let total = shard.disk_bytes_of_day(day);
         let mut by_class = Vec::new();
         let mut shorter = 0;
         for selection in &self.selections {
-            let selected = shard.expired_bytes(day, selection)?.clamp(shorter, total);
+            let selected = shard.estimate_expired_series_bytes(day, selection)?.clamp(shorter, total);
             by_class.push(selected - shorter);
             shorter = selected;
         }
@@ -136,15 +145,15 @@ impl SizeLimiter {
     }
 }
 
-/// Estimates the bytes of each local day from `first` on. Also returns the total, which includes
-/// the data that belongs to no day.
+/// Estimates the bytes that this node stores for each day from day `first` on. Also returns the
+/// total, which includes the data that belongs to no day.
 pub(super) fn estimate_day_sizes(local: &LocalShards, first: i64) -> (BTreeMap<i64, u64>, u64) {
     let mut days = BTreeMap::new();
     let mut used = 0;
     for (_, handle) in local.ready_shards() {
-        used += handle.shard.state_bytes();
+        used += handle.shard.persisted_head_bytes();
         for day in handle.shard.stored_days().into_iter().filter(|day| *day >= first) {
-            let bytes = handle.shard.day_bytes(day);
+            let bytes = handle.shard.disk_bytes_of_day(day);
             *days.entry(day).or_insert(0) += bytes;
             used += bytes;
         }

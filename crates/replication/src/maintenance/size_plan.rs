@@ -39,14 +39,21 @@ fn unexpired_bytes(first_days: &[i64], day: i64, bytes: &[u64]) -> u64 {
 
 impl DiskUsage {
     /// Returns the oldest day that each retention class keeps at `now`.
-    fn first_retained_days(&self, state: &RetentionState, now: i64) -> Vec<i64> {
-        self.classes.iter().map(|class| day_number(state.class_floor(now, *class))).collect()
+    fn oldest_day_per_retention_class(&self, state: &RetentionState, now: i64) -> Vec<i64> {
+        self.classes
+            .iter()
+            .map(|class| day_number(state.lowest_floor_for_retention_period(now, *class)))
+            .collect()
     }
 
     /// Returns the next deletion that is needed to stay within `limit` bytes. Today and the newest
     /// day are always kept.
-    pub(super) fn plan_next_deletion(&self, state: &RetentionState, limit: u64) -> Option<SizeCut> {
-        let first_days = self.first_retained_days(state, state.now);
+    pub(super) fn plan_next_size_limit_deletion(
+        &self,
+        state: &RetentionState,
+        limit: u64,
+    ) -> Option<SizeCut> {
+        let first_days = self.oldest_day_per_retention_class(state, state.now);
         // The size of a retention class is only an estimate, so a partly expired day is counted
         // only after it has been rewritten and its size is known.
         let settled = || {
@@ -73,15 +80,17 @@ impl DiskUsage {
 
     /// Returns within how many days the data will exceed `limit`, if each day adds as much as the
     /// larger of today and yesterday. Returns `None` if that is beyond [`FORECAST_DAYS`].
-    pub(super) fn days_until_full(&self, state: &RetentionState, limit: u64) -> Option<i64> {
+    pub(super) fn days_until_size_limit_exceeded(&self, state: &RetentionState, limit: u64) -> Option<i64> {
         let today = day_number(state.now);
         let recent = self.days.range(today - 1..=today).map(|(_, bytes)| bytes);
         let daily = recent.max_by_key(|bytes| bytes.iter().sum::<u64>())?;
 
         (1..=FORECAST_DAYS).find(|ahead| {
-            // Usage peaks at the end of a day, just before the oldest one expires.
-            let first_days = self
-                .first_retained_days(&state.with_advanced_watermarks(*ahead), (today + ahead) * DAY_MS - 1);
+            // Disk usage peaks at the end of a day, just before the oldest stored day expires.
+            let first_days = self.oldest_day_per_retention_class(
+                &state.with_forecast_aggregation_progress(*ahead),
+                (today + ahead) * DAY_MS - 1,
+            );
             let stored = self.days.range(..today).map(|(day, bytes)| (*day, bytes));
             let days = stored.chain((today..today + ahead).map(|day| (day, daily)));
             self.other_bytes + days.map(|(day, bytes)| unexpired_bytes(&first_days, day, bytes)).sum::<u64>()
@@ -100,7 +109,7 @@ mod tests {
     const SHORT: i64 = 15 * DAY_MS;
     const LONG: i64 = 730 * DAY_MS;
 
-    fn long_retention_state() -> RetentionState {
+    fn state_with_long_retention_period() -> RetentionState {
         let now = TODAY * DAY_MS + 1000;
         let requested = RequestedRetention {
             now,
@@ -114,41 +123,55 @@ mod tests {
 
     /// Returns a disk usage of one byte a day for 100 days in the long retention class, and 100
     /// bytes a day for the last `short_days` in the short one.
-    fn two_class_disk_usage(short_days: i64) -> DiskUsage {
+    fn disk_usage_with_two_retention_periods(short_days: i64) -> DiskUsage {
         let day = |age| (TODAY - age, vec![if age < short_days { 100 } else { 0 }, 1]);
         DiskUsage { classes: vec![SHORT, LONG], days: (0..100).map(day).collect(), other_bytes: 10 }
     }
 
     #[test]
     fn oldest_days_of_the_shortest_retention_are_deleted_first() {
-        let cut = |limit| two_class_disk_usage(5).plan_next_deletion(&long_retention_state(), limit);
+        let cut = |limit| {
+            disk_usage_with_two_retention_periods(5)
+                .plan_next_size_limit_deletion(&state_with_long_retention_period(), limit)
+        };
         assert_eq!(cut(610), None);
         assert_eq!(cut(609), Some(SizeCut { class: SHORT, until: TODAY - 3 }));
         assert_eq!(cut(0), Some(SizeCut { class: SHORT, until: TODAY }));
         assert_eq!(
-            two_class_disk_usage(1).plan_next_deletion(&long_retention_state(), 208),
+            disk_usage_with_two_retention_periods(1)
+                .plan_next_size_limit_deletion(&state_with_long_retention_period(), 208),
             Some(SizeCut { class: LONG, until: TODAY - 97 })
         );
         assert_eq!(
-            two_class_disk_usage(1).plan_next_deletion(&long_retention_state(), 0),
+            disk_usage_with_two_retention_periods(1)
+                .plan_next_size_limit_deletion(&state_with_long_retention_period(), 0),
             Some(SizeCut { class: LONG, until: TODAY })
         );
     }
 
     #[test]
     fn expired_samples_still_on_disk_cause_no_second_deletion() {
-        let mut state = long_retention_state();
-        state.apply_size_cut(SHORT, TODAY - 3);
+        let mut state = state_with_long_retention_period();
+        state.record_size_limit_deletion(SHORT, TODAY - 3);
         assert_eq!(RetentionState::decode(&state.encode()).as_ref(), Some(&state));
-        assert_eq!(two_class_disk_usage(5).plan_next_deletion(&state, 510), None);
+        assert_eq!(disk_usage_with_two_retention_periods(5).plan_next_size_limit_deletion(&state, 510), None);
     }
 
     #[test]
-    fn the_forecast_counts_growth_and_expiry() {
-        assert_eq!(two_class_disk_usage(5).days_until_full(&long_retention_state(), 900), Some(4));
-        assert_eq!(two_class_disk_usage(5).days_until_full(&long_retention_state(), 1300), None);
+    fn disk_usage_forecast_accounts_for_growth_and_expiry() {
         assert_eq!(
-            two_class_disk_usage(16).days_until_full(&long_retention_state(), 1720),
+            disk_usage_with_two_retention_periods(5)
+                .days_until_size_limit_exceeded(&state_with_long_retention_period(), 900),
+            Some(4)
+        );
+        assert_eq!(
+            disk_usage_with_two_retention_periods(5)
+                .days_until_size_limit_exceeded(&state_with_long_retention_period(), 1300),
+            None
+        );
+        assert_eq!(
+            disk_usage_with_two_retention_periods(16)
+                .days_until_size_limit_exceeded(&state_with_long_retention_period(), 1720),
             None,
             "as much expires as arrives"
         );

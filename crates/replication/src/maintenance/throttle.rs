@@ -34,7 +34,7 @@ impl Throttle {
     /// Returns the new rate in bytes per second, or 0 for no limit, after a second in which `sent`
     /// bytes were sent and writes took `latency` seconds. `latency` is `None` if there were no
     /// writes.
-    fn next_rate(&mut self, latency: Option<f64>, sent: u64) -> u64 {
+    fn adjust_snapshot_transfer_rate(&mut self, latency: Option<f64>, sent: u64) -> u64 {
         let are_writes_slow = latency.is_some_and(|latency| {
             let baseline = self.baseline_latency.get_or_insert(latency);
             *baseline =
@@ -69,8 +69,10 @@ pub(crate) fn start_snapshot_throttle(
         let mut throttle = Throttle::new(limit);
         while !context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(ADJUST_INTERVAL).await;
-            let rate = throttle
-                .next_rate(context.metrics.commit_seconds.take_mean(), rate_limiter.take_sent_bytes());
+            let rate = throttle.adjust_snapshot_transfer_rate(
+                context.metrics.commit_seconds.take_mean(),
+                rate_limiter.take_sent_bytes(),
+            );
             rate_limiter.set_rate(rate);
             context.metrics.transfer_limit.set(i64::try_from(rate).unwrap_or(i64::MAX));
         }
@@ -91,11 +93,11 @@ mod tests {
         has_writes: bool,
         demand: u64,
     ) -> Vec<(u64, f64)> {
-        let mut rate = throttle.next_rate(has_writes.then_some(0.005), 0);
+        let mut rate = throttle.adjust_snapshot_transfer_rate(has_writes.then_some(0.005), 0);
         let steps = (0..seconds).map(|_| {
             let sent = if rate == 0 { demand } else { demand.min(rate) };
             let latency = 0.005 + 0.01 * (sent.saturating_sub(20 * MIB) / MIB) as f64;
-            rate = throttle.next_rate(has_writes.then_some(latency), sent);
+            rate = throttle.adjust_snapshot_transfer_rate(has_writes.then_some(latency), sent);
             (sent, latency)
         });
         steps.collect()
@@ -121,15 +123,15 @@ mod tests {
     #[test]
     fn snapshot_rate_keeps_its_minimum_when_writes_are_slow_for_other_reasons() {
         let mut throttle = Throttle::new(64 * MIB);
-        throttle.next_rate(Some(0.005), 0);
+        throttle.adjust_snapshot_transfer_rate(Some(0.005), 0);
         for _ in 0..50 {
-            assert!(throttle.next_rate(Some(3.0), 10 * MIB) >= MIB);
+            assert!(throttle.adjust_snapshot_transfer_rate(Some(3.0), 10 * MIB) >= MIB);
         }
 
         // While no snapshot is sent, the baseline latency adapts to the slow writes.
         for _ in 0..100 {
-            throttle.next_rate(Some(3.0), 0);
+            throttle.adjust_snapshot_transfer_rate(Some(3.0), 0);
         }
-        assert_eq!(throttle.next_rate(Some(3.0), 10 * MIB), 64 * MIB);
+        assert_eq!(throttle.adjust_snapshot_transfer_rate(Some(3.0), 10 * MIB), 64 * MIB);
     }
 }

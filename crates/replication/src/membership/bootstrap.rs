@@ -29,19 +29,20 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
         membership.bootstrap.lock().expire_peers(membership.context.clock.monotonic_time());
         let step = membership.bootstrap.lock().next_bootstrap_step();
 
-        // Stop if this node accepted a bootstrap agreement during the hello exchange: the members
-        // that it saw then already include it, and a join request would replace its own replicas.
+        // Stop if this node agreed to bootstrap a cluster while it was exchanging hello messages
+        // with peers: the members that it saw then already include it, and a join request would
+        // replace its own replicas.
         if membership.context.data_dir.identity().membership != MembershipState::Empty {
             return Ok(());
         }
 
         match step {
-            BootstrapStep::Wait(reason) => membership.set_waiting_reason(match (rejections.first(), errors.first()) {
+            BootstrapStep::Wait(reason) => membership.set_cluster_join_wait_reason(match (rejections.first(), errors.first()) {
                 (Some(rejection), _) => rejection.clone(),
                 (None, Some(error)) => format!("{reason}; {error}"),
                 (None, None) => reason,
             }),
-            BootstrapStep::Initiate(_) if membership.replaces_lost_node.load(Ordering::Relaxed) => membership.set_waiting_reason(
+            BootstrapStep::Initiate(_) if membership.replaces_lost_node.load(Ordering::Relaxed) => membership.set_cluster_join_wait_reason(
                 "waiting for a member of the cluster in which this node replaces a lost node (--cluster.replace, --cluster.join)"
                     .to_owned(),
             ),
@@ -54,24 +55,24 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
             }
             BootstrapStep::Join(member) => {
                 let replaces = membership.replaces_lost_node.load(Ordering::Relaxed) || membership.context.config.owns_name;
-                let request = Request::Join { candidate: membership.context.local_candidate(), facts: membership.context.node_facts(), replaces };
+                let request = Request::Join { candidate: membership.context.local_node_join_info(), facts: membership.context.local_node_runtime_info(), replaces };
                 match membership.context.send_request_to_address(&member.address, &request, COMMIT_RPC_TIMEOUT).await {
                     Ok(Response::Joined { cluster_id, meta_replica, members }) => {
                         let _guard = membership.state_lock.lock().await;
                         if membership.context.data_dir.identity().membership == MembershipState::Empty {
                             membership.context.register_peers(&members);
                             tracing::info!(members = members.len(), "joined the cluster");
-                            membership.set_waiting_reason("waiting for the cluster state".to_owned());
+                            membership.set_cluster_join_wait_reason("waiting for the cluster state".to_owned());
                             membership.set_membership_state(MembershipState::Member { cluster_id, meta_replica }).await?;
                         }
                     }
-                    Ok(Response::Removed(reason)) => membership.mark_removed(reason),
+                    Ok(Response::Removed(reason)) => membership.mark_node_removed_from_cluster(reason),
                     Ok(Response::Rejected(reason)) => {
-                        membership.set_waiting_reason(format!("{} rejects this node: {reason}", member.name))
+                        membership.set_cluster_join_wait_reason(format!("{} rejects this node: {reason}", member.name))
                     }
                     Ok(other) => tracing::warn!(?other, "unexpected response to a join request"),
                     Err(failure) => {
-                        membership.set_waiting_reason(format!("{} failed to admit this node: {failure}", member.name))
+                        membership.set_cluster_join_wait_reason(format!("{} failed to admit this node: {failure}", member.name))
                     }
                 }
             }
@@ -82,7 +83,8 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
         {
             return Ok(());
         }
-        // The wait ends early when this node accepts a bootstrap agreement from an initiator.
+        // The wait ends early when this node accepts another node's proposal to bootstrap a
+        // cluster.
         let _ = tokio::time::timeout(CHECK_INTERVAL, changed).await;
     }
 }
@@ -117,7 +119,7 @@ pub(super) async fn bootstrap_cluster(
                     let _guard = membership.state_lock.lock().await;
                     membership.set_membership_state(MembershipState::Empty).await?;
                     let name = &agreement.founders[&node].name;
-                    membership.set_waiting_reason(format!(
+                    membership.set_cluster_join_wait_reason(format!(
                         "{name} does not agree to bootstrap a cluster: {reason}"
                     ));
                     tokio::time::sleep(CHECK_INTERVAL * 4).await;
@@ -132,7 +134,7 @@ pub(super) async fn bootstrap_cluster(
             let mut names: Vec<&str> =
                 missing.iter().map(|node| agreement.founders[node].name.as_str()).collect();
             names.sort_unstable();
-            membership.set_waiting_reason(format!(
+            membership.set_cluster_join_wait_reason(format!(
                 "waiting for {} to agree to bootstrap the cluster",
                 names.join(", ")
             ));
@@ -143,7 +145,7 @@ pub(super) async fn bootstrap_cluster(
         }
     }
 
-    membership.set_waiting_reason("bootstrapping the cluster".to_owned());
+    membership.set_cluster_join_wait_reason("bootstrapping the cluster".to_owned());
     context.set_cluster_id(agreement.cluster_id);
     let sites: Vec<_> = agreement
         .founders
@@ -181,10 +183,10 @@ pub(super) async fn bootstrap_cluster(
         shards: context.config.shards.max(1),
     });
 
-    while meta::read_cluster(context.store.meta_table())?.is_none()
+    while meta::read_cluster_state(context.store.meta_table())?.is_none()
         && !context.stopping.load(Ordering::Relaxed)
     {
-        if let Err(failure) = context.commit_command(&command).await {
+        if let Err(failure) = context.commit_meta_command(&command).await {
             tracing::info!(error = %failure, "the cluster is not bootstrapped yet");
         }
     }
@@ -192,7 +194,8 @@ pub(super) async fn bootstrap_cluster(
     Ok(())
 }
 
-/// Waits for the initiator to bootstrap the agreed cluster or to abandon the agreement.
+/// Waits for the node that initiated the bootstrap to either bootstrap the agreed cluster or
+/// abandon the agreement.
 pub(super) async fn wait_for_bootstrap(
     membership: &Arc<Membership>,
     agreement: &BootstrapAgreement,
@@ -206,7 +209,10 @@ pub(super) async fn wait_for_bootstrap(
     context.set_cluster_id(agreement.cluster_id);
     let replica = agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
     let meta = start_meta_group(membership, replica, None).await?;
-    membership.set_waiting_reason(format!("waiting for {} to bootstrap the agreed cluster", initiator.name));
+    membership.set_cluster_join_wait_reason(format!(
+        "waiting for {} to bootstrap the agreed cluster",
+        initiator.name
+    ));
 
     loop {
         let changed = membership.state_changed.notified();
@@ -219,13 +225,13 @@ pub(super) async fn wait_for_bootstrap(
         let is_agreement_valid = match context
             .send_request_to_address(
                 &initiator.address,
-                &Request::Hello(membership.build_hello()),
+                &Request::Hello(membership.build_membership_hello()),
                 RPC_TIMEOUT,
             )
             .await
         {
-            // Only a response from the initiator itself counts; another node may have taken over
-            // its address.
+            // Only a response from the node that initiated the bootstrap counts; another node may
+            // have taken over its address.
             Ok(Response::Hello(hello)) if hello.from.node == agreement.initiator => {
                 let (Phase::Bootstrapping { cluster_id } | Phase::Member { cluster_id }) = hello.phase else {
                     break;
@@ -241,7 +247,7 @@ pub(super) async fn wait_for_bootstrap(
     }
 
     let _guard = membership.state_lock.lock().await;
-    if meta::read_cluster(context.store.meta_table())?.is_some() {
+    if meta::read_cluster_state(context.store.meta_table())?.is_some() {
         return Ok(());
     }
 

@@ -53,7 +53,7 @@ impl BootstrapState {
     }
 
     /// Records the hello with which a peer responded at `now`.
-    pub(crate) fn record_hello(&mut self, hello: Hello, now: Duration) {
+    pub(crate) fn record_peer_hello_response(&mut self, hello: Hello, now: Duration) {
         // Ignore stateless nodes that have no cluster yet: they cannot take part in a bootstrap,
         // and wait until there is a cluster.
         if hello.from.node != self.local_node.node
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn test_candidate(n: u64) -> Candidate {
+    fn test_node_join_info(n: u64) -> Candidate {
         Candidate {
             node: NodeId(n),
             name: format!("n{n}"),
@@ -191,9 +191,15 @@ mod tests {
         }
     }
 
-    fn hello_from_node(n: u64, phase: Phase, expect: u64, view: &[u64]) -> Hello {
+    fn build_hello_message(n: u64, phase: Phase, expect: u64, view: &[u64]) -> Hello {
         let view = view.iter().copied().map(NodeId).collect();
-        Hello { from: test_candidate(n), phase, expected_nodes: expect, view, known_addresses: Vec::new() }
+        Hello {
+            from: test_node_join_info(n),
+            phase,
+            expected_nodes: expect,
+            view,
+            known_addresses: Vec::new(),
+        }
     }
 
     const NOW: Duration = Duration::from_secs(100);
@@ -201,65 +207,66 @@ mod tests {
     #[test]
     fn bootstraps_alone_only_without_a_join_list() {
         assert!(
-            matches!(BootstrapState::new(test_candidate(1), 1, false).next_bootstrap_step(), BootstrapStep::Initiate(f) if f.len() == 1)
+            matches!(BootstrapState::new(test_node_join_info(1), 1, false).next_bootstrap_step(), BootstrapStep::Initiate(f) if f.len() == 1)
         );
         assert!(matches!(
-            BootstrapState::new(test_candidate(1), 1, true).next_bootstrap_step(),
+            BootstrapState::new(test_node_join_info(1), 1, true).next_bootstrap_step(),
             BootstrapStep::Wait(_)
         ));
         assert!(matches!(
-            BootstrapState::new(test_candidate(1), 3, true).next_bootstrap_step(),
+            BootstrapState::new(test_node_join_info(1), 3, true).next_bootstrap_step(),
             BootstrapStep::Wait(_)
         ));
     }
 
     #[test]
     fn node_with_lowest_id_initiates_bootstrap_once_all_nodes_see_each_other() {
-        let mut node1 = BootstrapState::new(test_candidate(1), 3, true);
-        node1.record_hello(hello_from_node(2, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        let mut node1 = BootstrapState::new(test_node_join_info(1), 3, true);
+        node1.record_peer_hello_response(build_hello_message(2, Phase::Empty, 3, &[1, 2, 3]), NOW);
         assert!(matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(_)));
-        node1.record_hello(hello_from_node(3, Phase::Empty, 3, &[2, 3]), NOW);
+        node1.record_peer_hello_response(build_hello_message(3, Phase::Empty, 3, &[2, 3]), NOW);
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("does not see all"))
         );
-        node1.record_hello(hello_from_node(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        node1.record_peer_hello_response(build_hello_message(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Initiate(f) if f[&NodeId(3)].meta_replica == 3)
         );
 
-        let mut node2 = BootstrapState::new(test_candidate(2), 3, true);
-        node2.record_hello(hello_from_node(1, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        node2.record_hello(hello_from_node(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        let mut node2 = BootstrapState::new(test_node_join_info(2), 3, true);
+        node2.record_peer_hello_response(build_hello_message(1, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        node2.record_peer_hello_response(build_hello_message(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
         assert!(
             matches!(node2.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("lowest ID"))
         );
 
-        node1.record_hello(hello_from_node(4, Phase::Empty, 3, &[1, 4]), NOW);
+        node1.record_peer_hello_response(build_hello_message(4, Phase::Empty, 3, &[1, 4]), NOW);
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("4 empty nodes"))
         );
-        node1.record_hello(hello_from_node(3, Phase::Empty, 5, &[1, 2, 3]), NOW);
+        node1.record_peer_hello_response(build_hello_message(3, Phase::Empty, 5, &[1, 2, 3]), NOW);
         node1.expire_peers(NOW + Duration::from_secs(10));
         assert_eq!(node1.nodes_without_cluster().len(), 1);
     }
 
     #[test]
     fn config_mismatch_blocks_bootstrap_and_an_existing_cluster_is_joined() {
-        let mut node1 = BootstrapState::new(test_candidate(1), 2, true);
-        node1.record_hello(hello_from_node(2, Phase::Empty, 3, &[1, 2]), NOW);
+        let mut node1 = BootstrapState::new(test_node_join_info(1), 2, true);
+        node1.record_peer_hello_response(build_hello_message(2, Phase::Empty, 3, &[1, 2]), NOW);
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("expects 3 nodes"))
         );
 
-        let mut twin = hello_from_node(2, Phase::Empty, 2, &[1, 2]);
+        let mut twin = build_hello_message(2, Phase::Empty, 2, &[1, 2]);
         twin.from.name = "n1".into();
-        node1.record_hello(twin, NOW);
+        node1.record_peer_hello_response(twin, NOW);
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("--node.name"))
         );
 
-        node1.record_hello(hello_from_node(7, Phase::Member { cluster_id: 1 }, 3, &[]), NOW);
-        assert_eq!(node1.next_bootstrap_step(), BootstrapStep::Join(test_candidate(7)));
+        node1
+            .record_peer_hello_response(build_hello_message(7, Phase::Member { cluster_id: 1 }, 3, &[]), NOW);
+        assert_eq!(node1.next_bootstrap_step(), BootstrapStep::Join(test_node_join_info(7)));
     }
 
     #[test]
@@ -282,15 +289,15 @@ mod tests {
         /// Whichever peers each node has discovered, and in whatever order the requests arrive, at
         /// most one set of nodes agrees unanimously to bootstrap.
         #[test]
-        fn overlapping_sets_never_both_bootstrap(
+        fn overlapping_node_sets_never_both_bootstrap_a_cluster(
             links in prop::collection::vec((0u64..5, 0u64..5), 0..60),
             order in prop::collection::vec(0u64..5, 0..30),
         ) {
-            let mut nodes: Vec<BootstrapState> = (0..5).map(|n| BootstrapState::new(test_candidate(n), 3, true)).collect();
+            let mut nodes: Vec<BootstrapState> = (0..5).map(|n| BootstrapState::new(test_node_join_info(n), 3, true)).collect();
             let mut agreed: BTreeMap<u64, BootstrapAgreement> = BTreeMap::new();
             for (at, (from, to)) in links.into_iter().enumerate() {
                 let view: Vec<u64> = nodes[from as usize].nodes_without_cluster().iter().map(|n| n.0).collect();
-                nodes[to as usize].record_hello(hello_from_node(from, Phase::Empty, 3, &view), NOW);
+                nodes[to as usize].record_peer_hello_response(build_hello_message(from, Phase::Empty, 3, &view), NOW);
                 let initiator = order.get(at % order.len().max(1)).copied().unwrap_or(0);
                 let BootstrapStep::Initiate(founders) = nodes[initiator as usize].next_bootstrap_step() else { continue };
                 let proposed = BootstrapAgreement { cluster_id: at as u64 + 1, initiator: NodeId(initiator), founders };

@@ -20,17 +20,21 @@ fn is_new_replica(context: &Context, replica: ReplicaId) -> bool {
 }
 
 /// Fetches a snapshot for a new meta replica if this node still has the state of an older replica.
-pub(super) async fn fetch_meta_state_if_needed(membership: &Arc<Membership>, replica: ReplicaId) {
+pub(super) async fn fetch_meta_snapshot_if_needed(membership: &Arc<Membership>, replica: ReplicaId) {
     let context = &membership.context;
-    if is_new_replica(context, replica) && !context.store.meta_table().applied_mark().1.is_empty() {
-        fetch_state_with_retry(membership, Subject::Meta, replica, "meta group", || context.peers.peer_ids())
-            .await;
+    if is_new_replica(context, replica)
+        && !context.store.meta_table().applied_index_and_raft_state().1.is_empty()
+    {
+        fetch_replica_snapshot_with_retry(membership, Subject::Meta, replica, "meta group", || {
+            context.peers.peer_ids()
+        })
+        .await;
     }
 }
 
 /// Fetches a snapshot for a new shard replica if this node still has the state of an older replica.
 /// Uses prefetched state if there is any.
-pub(super) async fn fetch_shard_state_if_needed(
+pub(super) async fn fetch_shard_snapshot_if_needed(
     membership: &Arc<Membership>,
     shard: ShardId,
     replica: ReplicaId,
@@ -52,9 +56,13 @@ pub(super) async fn fetch_shard_state_if_needed(
     // Fetch a snapshot if the stored state is corrupt too, because such state cannot belong to the
     // new replica.
     if let Ok(Err(StorageError::Open { .. } | StorageError::Corrupt { .. })) = opened {
-        fetch_state_with_retry(membership, Subject::Shard(shard), replica, &format!("shard {shard}"), || {
-            membership.local.remote_replica_nodes(shard)
-        })
+        fetch_replica_snapshot_with_retry(
+            membership,
+            Subject::Shard(shard),
+            replica,
+            &format!("shard {shard}"),
+            || membership.local.remote_replica_nodes(shard),
+        )
         .await;
     }
 }
@@ -66,7 +74,7 @@ pub(super) async fn prefetch_shard_state(
     shard: ShardId,
     sources: Vec<NodeId>,
 ) -> Result<(), String> {
-    let dir = context.data_dir.repair_dir(shard);
+    let dir = context.data_dir.shard_repair_dir(shard);
     let name = format!("shard {shard}");
 
     let mut reason = format!("no other replica of {name} is intact");
@@ -86,7 +94,7 @@ fn adopt_prefetched_snapshot(
     shard: ShardId,
     replica: ReplicaId,
 ) -> Result<(), ReplicationError> {
-    let dir = context.data_dir.repair_dir(shard);
+    let dir = context.data_dir.shard_repair_dir(shard);
     let io_error = |action| ReplicationError::io(dir.display().to_string(), action);
     if !dir.try_exists().map_err(io_error("check existence"))? {
         return Ok(());
@@ -98,7 +106,7 @@ fn adopt_prefetched_snapshot(
         return Ok(prefetched.remove_staging_dir()?);
     };
 
-    let incoming = context.data_dir.incoming_dir(replica.0);
+    let incoming = context.data_dir.incoming_snapshot_dir(replica.0);
     std::fs::rename(&dir, &incoming).map_err(io_error("rename"))?;
     std::fs::File::open(incoming.join(".."))
         .and_then(|parent| parent.sync_all())
@@ -108,7 +116,7 @@ fn adopt_prefetched_snapshot(
 
 /// Fetches the state of a replica that is not running yet, retrying indefinitely. The replica
 /// installs the state when it starts.
-async fn fetch_state_with_retry(
+async fn fetch_replica_snapshot_with_retry(
     membership: &Arc<Membership>,
     subject: Subject,
     replica: ReplicaId,
@@ -117,7 +125,7 @@ async fn fetch_state_with_retry(
 ) {
     while !membership.should_stop() && !membership.context.is_replica_removed(replica) {
         for node in sources() {
-            match fetch_state_from(&membership.context, subject, replica, name, node).await {
+            match fetch_replica_snapshot_from_node(&membership.context, subject, replica, name, node).await {
                 Ok(()) => return,
                 Err(error) => tracing::info!(%error, "a replica being rebuilt has no state yet"),
             }
@@ -126,17 +134,22 @@ async fn fetch_state_with_retry(
     }
 }
 
-async fn fetch_state_from(
+async fn fetch_replica_snapshot_from_node(
     context: &Arc<Context>,
     subject: Subject,
     replica: ReplicaId,
     name: &str,
     from: NodeId,
 ) -> Result<(), ReplicationError> {
-    let group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error(name, reason);
-    let fetched =
-        catch_up::fetch_snapshot(context, subject, name, &context.data_dir.incoming_dir(replica.0), from)
-            .await;
+    let group_error = |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(name, reason);
+    let fetched = catch_up::fetch_snapshot(
+        context,
+        subject,
+        name,
+        &context.data_dir.incoming_snapshot_dir(replica.0),
+        from,
+    )
+    .await;
     let position = install::snapshot_log_id(&fetched.map_err(|error| group_error(&error))?)?;
     let position = position.ok_or_else(|| group_error(&"the fetched state is empty"))?;
 

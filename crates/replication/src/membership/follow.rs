@@ -44,14 +44,14 @@ impl Membership {
         self.context.set_cluster_id(cluster.id);
         let mut moved = self.moved_members.lock();
         for (node, member) in cluster.members.iter().filter(|(node, _)| **node != self.context.node) {
-            self.context.peers.set_name(*node, &member.name);
+            self.context.peers.set_peer_name(*node, &member.name);
             if moved.get(node).is_some_and(|(recorded, _)| *recorded != member.address) {
                 moved.remove(node);
             }
             let address = moved.get(node).map_or(&member.address, |(_, new)| new);
             // A member restored from a backup has no address until its first start.
             if !address.is_empty() {
-                self.context.peers.set_address(*node, address);
+                self.context.peers.set_peer_address(*node, address);
             }
         }
         drop(moved);
@@ -63,32 +63,35 @@ impl Membership {
             self.context.shard_map.store(Arc::new(cluster.map.clone()));
         }
 
-        if let Some(Response::Removed(reason)) = handlers::removal_response(Some(&cluster), self.context.node)
+        if let Some(Response::Removed(reason)) =
+            handlers::response_if_node_was_removed(Some(&cluster), self.context.node)
         {
-            self.mark_removed(reason);
+            self.mark_node_removed_from_cluster(reason);
             return Ok(());
         }
 
         let cluster = Arc::new(cluster);
         self.context.cluster.store(Some(Arc::clone(&cluster)));
         if self.context.config.is_storage_node
-            && let Err(error) =
-                self.context.data_dir.record_known_peers(&repair::known_peers(&cluster, self.context.node))
+            && let Err(error) = self
+                .context
+                .data_dir
+                .record_known_peers(&repair::peer_addresses_and_data_redundancy(&cluster, self.context.node))
         {
             tracing::warn!(%error, "failed to record the replicas of other nodes");
         }
 
-        let local_replica = self.context.data_dir.identity().meta_replica();
+        let local_replica = self.context.data_dir.identity().meta_group_replica_id();
         let member_record = cluster.members.get(&self.context.node);
         match member_record.map(|member| member.meta_replica) {
             Some(recorded) if Some(recorded) > local_replica => {
                 let reason = "another process, started from a copy of this data directory, replaced this node; stop one of the \
                               two, and start it with an empty data directory and a unique --node.name";
-                self.mark_removed(reason.to_owned());
+                self.mark_node_removed_from_cluster(reason.to_owned());
                 return Ok(());
             }
             recorded if recorded != local_replica => {
-                self.set_waiting_reason(
+                self.set_cluster_join_wait_reason(
                     "waiting for the cluster state, which lists this node's replicas".to_owned(),
                 );
                 return Ok(());
@@ -99,14 +102,14 @@ impl Membership {
             }
         }
 
-        self.set_waiting_reason(String::new());
-        self.local.notify_state_change();
+        self.set_cluster_join_wait_reason(String::new());
+        self.local.notify_group_state_change();
         self.announce_now.notify_one();
         Ok(())
     }
 
     /// Marks this node as removed from its cluster: reports the reason and stops all groups.
-    pub(super) fn mark_removed(&self, reason: String) {
+    pub(super) fn mark_node_removed_from_cluster(&self, reason: String) {
         if self.is_removed.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -124,7 +127,7 @@ impl Membership {
             .raft
             .data_runtime
             .spawn(async move { join_all(groups.iter().map(|group| group.stop())).await });
-        self.local.notify_state_change();
+        self.local.notify_group_state_change();
     }
 
     /// Starts the replicas that the meta state places on this node and that are not running yet.
@@ -134,11 +137,11 @@ impl Membership {
                 continue;
             }
 
-            self.local.set_state(shard, ShardState::Starting);
-            let founders = placed.is_initial.then(|| initial_members(cluster, shard, replica.0));
+            self.local.set_shard_state(shard, ShardState::Starting);
+            let founders = placed.is_initial.then(|| initial_raft_members(cluster, shard, replica.0));
             let membership = Arc::clone(self);
             self.context.raft.data_runtime.spawn(async move {
-                fetch_state::fetch_shard_state_if_needed(&membership, shard, replica).await;
+                fetch_state::fetch_shard_snapshot_if_needed(&membership, shard, replica).await;
                 while let Err(error) = start_shard(&membership.local, shard, replica, founders.clone()).await
                 {
                     if membership.should_stop() || membership.context.is_replica_removed(replica) {
@@ -146,7 +149,7 @@ impl Membership {
                     }
                     if !error.is_disk_full() {
                         tracing::error!(shard = shard.0, %error, "failed to start a shard");
-                        membership.local.set_state(shard, ShardState::Failed(error.to_string()));
+                        membership.local.set_shard_state(shard, ShardState::Failed(error.to_string()));
                         if error.is_corruption() {
                             membership.local.corrupt.record_corruption(replica.0, shard, &error.to_string());
                         }
@@ -161,7 +164,7 @@ impl Membership {
 
 /// Returns the initial voters of a shard's Raft group, and whether `replica`, one of them, starts
 /// the first election.
-fn initial_members(cluster: &Cluster, shard: ShardId, replica: u64) -> InitialMembers {
+fn initial_raft_members(cluster: &Cluster, shard: ShardId, replica: u64) -> InitialMembers {
     let founders = cluster.replicas.get(&shard).into_iter().flatten().filter(|(_, placed)| placed.is_initial);
     let voters = founders.map(|(id, placed)| (id.0, Peer { node: placed.node.0 })).collect();
     InitialMembers {
@@ -184,7 +187,7 @@ pub(super) async fn start_meta_group(
     let finish =
         move || catch_up::finish_interrupted_install(&context, storage::Subject::Meta, ReplicaId(replica));
     let finished = membership.context.raft.pool.run_blocking(finish).await;
-    finished.map_err(|error| ReplicationError::group_error("meta group", error))??;
+    finished.map_err(|error| ReplicationError::raft_group_error("meta group", error))??;
 
     let target = Target::Meta(Arc::clone(&membership.context.store));
     let meta =
@@ -196,13 +199,13 @@ pub(super) async fn start_meta_group(
     let task_membership = Arc::clone(membership);
     let task_meta = Arc::clone(&meta);
     membership.context.raft.data_runtime.spawn(async move {
-        if let Err(error) = follow_meta_state(&task_membership, &task_meta).await {
+        if let Err(error) = watch_and_apply_cluster_state(&task_membership, &task_meta).await {
             tracing::error!(%error, "failed to apply the cluster state");
             if task_membership.context.cluster.load().is_none() {
                 repair::restart_if_database_is_corrupt(&task_membership.context, &error);
             }
             *task_membership.context.membership_failure.lock() = Some(error.to_string());
-            task_membership.local.notify_state_change();
+            task_membership.local.notify_group_state_change();
         }
     });
 
@@ -211,7 +214,7 @@ pub(super) async fn start_meta_group(
 }
 
 /// Applies the meta state whenever it changes, until the group stops.
-pub(crate) async fn follow_meta_state(
+pub(crate) async fn watch_and_apply_cluster_state(
     membership: &Arc<Membership>,
     meta: &Arc<Group>,
 ) -> Result<(), ReplicationError> {
@@ -223,7 +226,7 @@ pub(crate) async fn follow_meta_state(
         // read.
         let changes = meta::cluster_state_change_count(table);
         if seen_changes != Some(changes)
-            && let Some(cluster) = meta::read_cluster(table)?
+            && let Some(cluster) = meta::read_cluster_state(table)?
         {
             seen_changes = Some(changes);
             if membership.context.cluster.load().as_deref() != Some(&cluster) {

@@ -19,7 +19,7 @@ use crate::shard::LocalShards;
 
 /// Returns the `Removed` response to send to `node` if it was removed from the cluster, otherwise
 /// `None`.
-pub(crate) fn removal_response(cluster: Option<&Cluster>, node: NodeId) -> Option<Response> {
+pub(crate) fn response_if_node_was_removed(cluster: Option<&Cluster>, node: NodeId) -> Option<Response> {
     let (cluster, name) = cluster.and_then(|cluster| Some((cluster, cluster.removed.get(&node)?)))?;
     Some(Response::Removed(format!(
         "this node, {name} ({node}), was permanently removed from cluster {:?} or replaced; to use it again, start it with an \
@@ -30,7 +30,7 @@ pub(crate) fn removal_response(cluster: Option<&Cluster>, node: NodeId) -> Optio
 
 /// Returns the reason to report if the sender is a stateless node that was dropped from the
 /// cluster. Only the meta group's leader reports this.
-fn stateless_removal_reason(membership: &Membership, hello: &Hello) -> Option<String> {
+fn stateless_node_removal_reason(membership: &Membership, hello: &Hello) -> Option<String> {
     let cluster = membership.context.cluster.load();
     let cluster = cluster.as_ref().filter(|cluster| {
         let claims_membership = hello.phase == Phase::Member { cluster_id: cluster.id };
@@ -45,16 +45,18 @@ fn stateless_removal_reason(membership: &Membership, hello: &Hello) -> Option<St
     ))
 }
 
-pub(crate) fn handle_hello(membership: &Membership, from: &PeerIdentity, hello: &Hello) -> Response {
+pub(crate) fn respond_to_peer_hello(membership: &Membership, from: &PeerIdentity, hello: &Hello) -> Response {
     if hello.from.node != from.node || !hello.from.has_valid_fields() {
         return Response::Rejected(
             "hello message with another node's name or with control characters".to_owned(),
         );
     }
-    if let Some(removed) = removal_response(membership.context.cluster.load().as_deref(), from.node) {
+    if let Some(removed) =
+        response_if_node_was_removed(membership.context.cluster.load().as_deref(), from.node)
+    {
         return removed;
     }
-    if let Some(reason) = stateless_removal_reason(membership, hello) {
+    if let Some(reason) = stateless_node_removal_reason(membership, hello) {
         return Response::Removed(reason);
     }
 
@@ -64,10 +66,10 @@ pub(crate) fn handle_hello(membership: &Membership, from: &PeerIdentity, hello: 
     }
     drop(known);
     membership.record_peer_address(hello);
-    Response::Hello(membership.build_hello())
+    Response::Hello(membership.build_membership_hello())
 }
 
-pub(crate) async fn handle_bootstrap_agreement(
+pub(crate) async fn respond_to_bootstrap_proposal(
     membership: &Arc<Membership>,
     from: &PeerIdentity,
     proposed: BootstrapAgreement,
@@ -80,8 +82,8 @@ pub(crate) async fn handle_bootstrap_agreement(
         MembershipState::Empty | MembershipState::Member { .. } => None,
     };
 
-    // An initiator that lost the response or restarted may repeat the request after the cluster was
-    // bootstrapped.
+    // The node that initiated the bootstrap may repeat its request after the cluster was
+    // bootstrapped, if it lost the response or restarted.
     let is_member = match state {
         MembershipState::Member { cluster_id, .. } if cluster_id == proposed.cluster_id => {
             return Ok(Response::Done);
@@ -107,13 +109,13 @@ pub(crate) async fn handle_bootstrap_agreement(
 
 /// Returns a rejection if the request is not from the node that it describes, or has strings that
 /// cannot be stored in a member record.
-fn reject_invalid_candidate(from: &PeerIdentity, candidate: &Candidate) -> Option<Response> {
+fn reject_invalid_node_identity(from: &PeerIdentity, candidate: &Candidate) -> Option<Response> {
     let is_valid = candidate.node == from.node && candidate.has_valid_fields();
     let reason = "a request in another node's name, or with control characters";
     (!is_valid).then(|| Response::Rejected(reason.to_owned()))
 }
 
-pub(crate) async fn handle_join(
+pub(crate) async fn handle_cluster_join_request(
     local: &Arc<LocalShards>,
     from: &PeerIdentity,
     candidate: &Candidate,
@@ -121,7 +123,7 @@ pub(crate) async fn handle_join(
     replaces: bool,
 ) -> Result<Response, Failure> {
     let context = &local.context;
-    if let Some(rejection) = reject_invalid_candidate(from, candidate) {
+    if let Some(rejection) = reject_invalid_node_identity(from, candidate) {
         return Ok(rejection);
     }
     if context.has_newest_format() && !meta::members::accepts_newest_format(&candidate.node_config) {
@@ -134,14 +136,14 @@ pub(crate) async fn handle_join(
     let deadline = tokio::time::Instant::now() + COMMIT_RPC_TIMEOUT / 2;
     while tokio::time::Instant::now() < deadline {
         let Some(cluster) = context.cluster.load_full() else { break };
-        if let Some(removed) = removal_response(Some(&cluster), candidate.node) {
+        if let Some(removed) = response_if_node_was_removed(Some(&cluster), candidate.node) {
             return Ok(removed);
         }
 
         let same_name = cluster.members.iter().find(|(_, member)| member.name == candidate.name);
         let command = match (cluster.members.get(&candidate.node), same_name) {
-            // This incarnation has already joined, through this member or another, and has not
-            // voted or acknowledged entries yet, so repeat the response.
+            // The node has already joined since its last start, through this member or another, and
+            // has not voted or acknowledged entries yet, so repeat the join response.
             (Some(member), _) if member.facts.incarnation == facts.incarnation => {
                 let meta_replica = member.meta_replica;
                 let members = cluster.members.clone();
@@ -158,34 +160,38 @@ pub(crate) async fn handle_join(
                 }
                 // The node's data directory is a copy from before it joined, and lacks its later
                 // votes and acknowledged entries, so it gets new replicas.
-                Ok(_) => meta::take_over_replicas(&cluster, candidate.node, candidate, facts),
+                Ok(_) => meta::reassign_replicas_to_node(&cluster, candidate.node, candidate, facts),
                 Err(_) => None,
             },
             (None, Some((lost, _))) => {
                 let allowed = if candidate.is_storage_node() || !cluster.members[lost].is_storage_node() {
-                    check_replacement_allowed(local, &cluster, *lost, replaces).await
+                    check_node_replacement_allowed(local, &cluster, *lost, replaces).await
                 } else {
-                    Err(name_taken_message(&cluster.members[lost], ""))
+                    Err(duplicate_node_name_message(&cluster.members[lost], ""))
                 };
                 if let Err(reason) = allowed {
                     return Ok(Response::Rejected(reason));
                 }
-                if let Err(reason) = node_replacement::check_shard_quorums(local, &cluster, *lost).await {
+                if let Err(reason) =
+                    node_replacement::require_shard_quorums_without_node(local, &cluster, *lost).await
+                {
                     return Ok(Response::Rejected(reason));
                 }
-                if let Err(reason) =
-                    node_replacement::check_space_on_replacement(local, &cluster, *lost, candidate).await
+                if let Err(reason) = node_replacement::require_disk_space_on_replacement_node(
+                    local, &cluster, *lost, candidate,
+                )
+                .await
                 {
                     return Ok(Response::Rejected(reason));
                 }
                 tracing::warn!(name = %candidate.name, before = %lost, now = %candidate.node, "a node is replacing a lost node");
-                meta::take_over_replicas(&cluster, *lost, candidate, facts)
+                meta::reassign_replicas_to_node(&cluster, *lost, candidate, facts)
             }
             (None, None) => Some(meta::add_member(&cluster, candidate, facts).0),
         };
 
         if let Some(command) = command
-            && context.commit_command(&command).await?
+            && context.commit_meta_command(&command).await?
         {
             tracing::info!(name = %candidate.name, address = %candidate.address, "a node is joining the cluster");
         }
@@ -196,13 +202,13 @@ pub(crate) async fn handle_join(
     Err(Failure::unavailable("the meta group failed to admit the node", RETRY_AFTER))
 }
 
-fn name_taken_message(member: &Member, hint: &str) -> String {
+fn duplicate_node_name_message(member: &Member, hint: &str) -> String {
     format!("a node named {:?} already exists at {} (--node.name){hint}", member.name, member.address)
 }
 
 /// Checks whether another node may replace the member `lost`; the error is the reason for the
 /// rejection. `is_requested` is true if an operator requested the replacement.
-async fn check_replacement_allowed(
+async fn check_node_replacement_allowed(
     local: &LocalShards,
     cluster: &Cluster,
     lost: NodeId,
@@ -218,10 +224,10 @@ async fn check_replacement_allowed(
         let hint = format!(
             "; if it is permanently lost, start this node with --cluster.replace, or run `isobar cluster replace {name}`"
         );
-        return Err(name_taken_message(member, &hint));
+        return Err(duplicate_node_name_message(member, &hint));
     }
 
-    if local.request_status(lost).await.is_some() {
+    if local.request_node_status(lost).await.is_some() {
         return Err(format!(
             "node {name:?} still responds at {address}: replacing it would create a duplicate; stop it first"
         ));
@@ -240,7 +246,7 @@ async fn check_replacement_allowed(
 
 /// Assigns new replicas to a member whose data directory is stale or, if `is_corrupt` is set,
 /// corrupt.
-pub(crate) async fn handle_renew_replicas(
+pub(crate) async fn assign_new_replicas_to_member(
     local: &LocalShards,
     from: &PeerIdentity,
     candidate: &Candidate,
@@ -248,14 +254,14 @@ pub(crate) async fn handle_renew_replicas(
     (meta_replica, is_corrupt): (u64, bool),
 ) -> Result<Response, Failure> {
     let context = &local.context;
-    if let Some(rejection) = reject_invalid_candidate(from, candidate) {
+    if let Some(rejection) = reject_invalid_node_identity(from, candidate) {
         return Ok(rejection);
     }
 
     let deadline = tokio::time::Instant::now() + COMMIT_RPC_TIMEOUT / 2;
     while tokio::time::Instant::now() < deadline {
         let Some(cluster) = context.cluster.load_full() else { break };
-        if let Some(removed) = removal_response(Some(&cluster), from.node) {
+        if let Some(removed) = response_if_node_was_removed(Some(&cluster), from.node) {
             return Ok(removed);
         }
 
@@ -274,8 +280,8 @@ pub(crate) async fn handle_renew_replicas(
                 {
                     return Ok(Response::Rejected(reason));
                 }
-                if let Some(command) = meta::take_over_replicas(&cluster, from.node, candidate, facts)
-                    && context.commit_command(&command).await?
+                if let Some(command) = meta::reassign_replicas_to_node(&cluster, from.node, candidate, facts)
+                    && context.commit_meta_command(&command).await?
                 {
                     tracing::warn!(name = %candidate.name, "a node has lost data or has stale data; rebuilding its replicas with new IDs");
                 }
@@ -295,11 +301,11 @@ pub(crate) async fn mark_node_for_replacement(local: &Arc<LocalShards>, node: &s
     loop {
         let cluster = local.context.cluster_state()?;
         let lost = cluster.resolve_member(node)?;
-        check_replacement_allowed(local, &cluster, lost, true).await.map_err(Failure::invalid)?;
-        node_replacement::check_shard_quorums(local, &cluster, lost)
+        check_node_replacement_allowed(local, &cluster, lost, true).await.map_err(Failure::invalid)?;
+        node_replacement::require_shard_quorums_without_node(local, &cluster, lost)
             .await
             .map_err(|reason| Failure::unavailable(reason, RETRY_AFTER))?;
-        if local.context.commit_command(&meta::mark_lost(lost, &cluster.members[&lost])).await? {
+        if local.context.commit_meta_command(&meta::mark_node_lost(lost, &cluster.members[&lost])).await? {
             return Ok(());
         }
         // The member record was changed concurrently. Retry once the local cluster state has caught

@@ -11,7 +11,8 @@ use crate::data_dir::MembershipState;
 use crate::membership::Membership;
 use crate::messages::{Hello, Phase, Request, Response};
 
-/// How many reports of its removal a stateless node ignores before it accepts one.
+/// How many times a stateless node ignores a peer's report that it was removed from the cluster,
+/// before it accepts one.
 const IGNORED_REMOVAL_REPORTS: u32 = 5;
 /// The maximum number of node addresses that are remembered while looking for a cluster.
 pub(super) const MAX_KNOWN_ADDRESSES: usize = 64;
@@ -41,7 +42,7 @@ impl Membership {
         addresses
     }
 
-    pub(super) fn build_hello(&self) -> Hello {
+    pub(super) fn build_membership_hello(&self) -> Hello {
         let phase = match self.context.data_dir.identity().membership {
             MembershipState::Empty => Phase::Empty,
             MembershipState::Bootstrapping(agreement) => {
@@ -57,7 +58,7 @@ impl Membership {
         }
 
         Hello {
-            from: self.context.local_candidate(),
+            from: self.context.local_node_join_info(),
             phase,
             expected_nodes: self.context.config.bootstrap_expect as u64,
             view: bootstrap.nodes_without_cluster().into_iter().collect(),
@@ -77,7 +78,7 @@ impl Membership {
         }
         addresses.remove(&self.context.local_node.address);
 
-        let hello = Request::Hello(self.build_hello());
+        let hello = Request::Hello(self.build_membership_hello());
         let requests = addresses
             .iter()
             .map(|address| self.context.send_request_to_address(address, &hello, RPC_TIMEOUT));
@@ -102,7 +103,7 @@ impl Membership {
     fn handle_removal_report(&self, reason: String) {
         let earlier_reports = self.removal_reports.fetch_add(1, Ordering::Relaxed);
         if self.context.config.is_storage_node || earlier_reports >= IGNORED_REMOVAL_REPORTS {
-            self.mark_removed(reason);
+            self.mark_node_removed_from_cluster(reason);
         }
     }
 
@@ -122,7 +123,7 @@ impl Membership {
 
         self.record_peer_address(&hello);
         tracing::trace!(%address, name = %hello.from.name, "discovered a node");
-        self.bootstrap.lock().record_hello(hello, self.context.clock.monotonic_time());
+        self.bootstrap.lock().record_peer_hello_response(hello, self.context.clock.monotonic_time());
     }
 
     /// Records the address that a member announces. It applies immediately, because the meta group
@@ -140,8 +141,8 @@ impl Membership {
             if let MembershipState::Member { cluster_id, .. } = self.context.data_dir.identity().membership
                 && hello.phase == (Phase::Member { cluster_id })
             {
-                self.context.peers.set_name(hello.from.node, &hello.from.name);
-                self.context.peers.set_address(hello.from.node, &hello.from.address);
+                self.context.peers.set_peer_name(hello.from.node, &hello.from.name);
+                self.context.peers.set_peer_address(hello.from.node, &hello.from.address);
             }
             return;
         };
@@ -150,7 +151,7 @@ impl Membership {
         if let Some(member) = cluster.members.get(&hello.from.node).filter(|_| is_same_cluster) {
             let mut moved = self.moved_members.lock();
             moved.insert(hello.from.node, (member.address.clone(), hello.from.address.clone()));
-            self.context.peers.set_address(hello.from.node, &hello.from.address);
+            self.context.peers.set_peer_address(hello.from.node, &hello.from.address);
         }
     }
 }

@@ -31,13 +31,13 @@ use crate::shard::LocalShards;
 use crate::{ReplicationError, meta};
 use bootstrap_state::BootstrapState;
 
-pub(crate) use follow::follow_meta_state;
+pub(crate) use follow::watch_and_apply_cluster_state;
 pub(crate) use handlers::{
-    handle_bootstrap_agreement, handle_hello, handle_join, handle_renew_replicas, mark_node_for_replacement,
-    removal_response,
+    assign_new_replicas_to_member, handle_cluster_join_request, mark_node_for_replacement,
+    respond_to_bootstrap_proposal, respond_to_peer_hello, response_if_node_was_removed,
 };
-pub(crate) use operator_notes::operator_notes;
-pub(crate) use stale_dir::handle_peer_record_request;
+pub(crate) use operator_notes::collect_cluster_status_messages;
+pub(crate) use stale_dir::respond_to_stale_data_dir_check;
 
 mod bootstrap;
 mod bootstrap_state;
@@ -55,8 +55,9 @@ mod stale_dir;
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout of a membership request.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the age counter of the data directory is incremented while the node runs. A stale copy
-/// that is more recent than this is detected only by what the peers remember of this node's logs.
+/// How often the data directory's age counter, which reveals a restored old copy of the directory,
+/// is incremented while the node runs. A stale copy that is more recent than this is detected only
+/// by what the peers remember of this node's logs.
 const AGE_INCREMENT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Starts the background tasks that run once this node has a replica of the meta group.
@@ -143,20 +144,21 @@ impl Membership {
     }
 
     /// Wakes the task that publishes this node's member record.
-    pub(crate) fn trigger_announce(&self) {
+    pub(crate) fn trigger_member_record_update(&self) {
         self.announce_now.notify_one();
     }
 
-    pub(super) fn set_waiting_reason(&self, reason: String) {
+    pub(super) fn set_cluster_join_wait_reason(&self, reason: String) {
         let mut current = self.context.waiting_reason.lock();
-        // A removed node keeps showing the reason for its removal instead of a new waiting reason.
+        // A node that was removed from the cluster keeps showing the reason for its removal,
+        // instead of a new reason why it is not in a cluster yet.
         if *current != reason && !self.is_removed.load(Ordering::Relaxed) {
             if !reason.is_empty() {
                 tracing::info!(%reason, "not in a cluster yet");
             }
             *current = reason;
             drop(current);
-            self.local.notify_state_change();
+            self.local.notify_group_state_change();
         }
     }
 
@@ -171,16 +173,16 @@ impl Membership {
 pub(crate) fn start_membership_task(membership: &Arc<Membership>) {
     let membership = Arc::clone(membership);
     membership.context.raft.data_runtime.clone().spawn(async move {
-        if let Err(error) = run_membership(&membership).await {
+        if let Err(error) = run_membership_state_machine(&membership).await {
             tracing::error!(%error, "this node cannot join a cluster");
             repair::restart_if_database_is_corrupt(&membership.context, &error);
             *membership.context.membership_failure.lock() = Some(error.to_string());
-            membership.local.notify_state_change();
+            membership.local.notify_group_state_change();
         }
     });
 }
 
-async fn run_membership(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
+async fn run_membership_state_machine(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
     let context = &membership.context;
     // An empty data directory needs no staleness check: all its state is created by this
     // incarnation.
@@ -206,14 +208,17 @@ async fn run_membership(membership: &Arc<Membership>) -> Result<(), ReplicationE
             MembershipState::Member { cluster_id, meta_replica } if !is_latest => {
                 context.set_cluster_id(cluster_id);
                 match repair::detect_node_corruption(context, meta_replica)? {
-                    Some(reason) => repair::renew_corrupt_replicas(membership, meta_replica, reason).await?,
+                    Some(reason) => {
+                        repair::request_replacements_for_corrupt_replicas(membership, meta_replica, reason)
+                            .await?
+                    }
                     None => stale_dir::verify_data_dir(membership, meta_replica, BTreeMap::new()).await?,
                 }
                 is_latest = true;
             }
             MembershipState::Member { cluster_id, meta_replica } => {
                 context.set_cluster_id(cluster_id);
-                fetch_state::fetch_meta_state_if_needed(membership, ReplicaId(meta_replica)).await;
+                fetch_state::fetch_meta_snapshot_if_needed(membership, ReplicaId(meta_replica)).await;
                 match start_meta_group(membership, meta_replica, None).await {
                     Err(error) if error.is_disk_full() => wait_for_disk_space(meta_replica, &error).await,
                     started => {
@@ -228,13 +233,13 @@ async fn run_membership(membership: &Arc<Membership>) -> Result<(), ReplicationE
         }
     }
 
-    run_announce_loop(membership).await;
+    run_member_record_update_loop(membership).await;
     Ok(())
 }
 
-/// Keeps this node's member record (address, settings and facts) up to date, and runs periodic
-/// housekeeping, until the node stops.
-async fn run_announce_loop(membership: &Arc<Membership>) {
+/// Keeps this node's member record (address, settings and runtime information) up to date, and runs
+/// periodic housekeeping, until the node stops.
+async fn run_member_record_update_loop(membership: &Arc<Membership>) {
     let context = &membership.context;
     let mut last_age_increment = context.clock.monotonic_time();
     let mut last_warning = None;
@@ -244,9 +249,9 @@ async fn run_announce_loop(membership: &Arc<Membership>) {
         let now = context.clock.monotonic_time();
         if now.saturating_sub(last_age_increment) >= AGE_INCREMENT_INTERVAL {
             last_age_increment = now;
-            let history = context.data_dir.history();
+            let history = context.data_dir.age_and_copy_flag();
             if let Err(error) =
-                context.data_dir.set_history(DataDirHistory { age: history.age + 1, ..history })
+                context.data_dir.set_age_and_copy_flag(DataDirHistory { age: history.age + 1, ..history })
             {
                 tracing::warn!(%error, "failed to record the age of the data directory");
             }
@@ -259,11 +264,11 @@ async fn run_announce_loop(membership: &Arc<Membership>) {
 
         let cluster = context.cluster.load_full();
         let command = cluster.as_ref().and_then(|cluster| {
-            meta::update_member(cluster, &context.local_candidate(), context.node_facts())
+            meta::update_member(cluster, &context.local_node_join_info(), context.local_node_runtime_info())
         });
         let is_ready = membership.local.startup_progress().is_ready();
         if is_ready && let Some(cluster) = &cluster {
-            stale_dir::clean_up_old_replicas(membership, cluster);
+            stale_dir::delete_data_of_removed_replicas(membership, cluster);
         }
 
         let is_behind = command.is_some() || cluster.is_none() || !is_ready;
@@ -273,12 +278,12 @@ async fn run_announce_loop(membership: &Arc<Membership>) {
             for reason in membership.exchange_hellos().await.0 {
                 tracing::error!(%reason, "a member rejects this node");
                 *context.membership_failure.lock() = Some(reason);
-                membership.local.notify_state_change();
+                membership.local.notify_group_state_change();
             }
         }
 
         if let Some(command) = command
-            && let Err(failure) = context.commit_command(&command).await
+            && let Err(failure) = context.commit_meta_command(&command).await
         {
             tracing::info!(error = %failure, "this node's member record is not updated yet");
         }

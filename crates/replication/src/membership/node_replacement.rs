@@ -17,7 +17,7 @@ use crate::shard::{LocalShards, placement};
 
 /// Fails unless every shard of the unreachable node `lost` confirms that it has a quorum. A shard
 /// without a quorum could neither add the new replica nor get the old one back.
-pub(super) async fn check_shard_quorums(
+pub(super) async fn require_shard_quorums_without_node(
     local: &Arc<LocalShards>,
     cluster: &Cluster,
     lost: NodeId,
@@ -25,7 +25,7 @@ pub(super) async fn check_shard_quorums(
     let probes = cluster.replicas_on(lost).into_iter().map(|(shard, ..)| async move {
         // Retry until the timeout, because an election can make a quorum probe fail immediately.
         let confirmation = async {
-            while local.read_index(shard).await.is_err() {
+            while local.request_raft_read_index(shard).await.is_err() {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
@@ -45,7 +45,7 @@ pub(super) async fn check_shard_quorums(
 }
 
 /// Fails unless the node `candidate` has enough disk space for the replicas of the node `lost`.
-pub(super) async fn check_space_on_replacement(
+pub(super) async fn require_disk_space_on_replacement_node(
     local: &LocalShards,
     cluster: &Cluster,
     lost: NodeId,
@@ -66,7 +66,7 @@ pub(super) async fn check_space_on_replacement(
     };
     let disk = disk.ok_or("the new node does not report its disk space: upgrade it")?;
 
-    let (layout, loads) = placement::collect_layout(local, cluster).await;
+    let (layout, loads) = placement::collect_replica_layout(local, cluster).await;
     let mut needed = 0;
     for (shard, ..) in &replicas {
         needed += loads.get(shard).ok_or_else(|| format!("the size of shard {shard} is not known yet"))?.0;
@@ -80,7 +80,9 @@ pub(super) async fn check_space_on_replacement(
         return Ok(());
     }
 
-    local.rejected_replacement.record_rejection(context, replicas.iter().map(|(shard, ..)| *shard).collect());
+    local
+        .rejected_replacement
+        .record_rejected_node_replacement(context, replicas.iter().map(|(shard, ..)| *shard).collect());
     Err(format!(
         "the replacement of node {:?} is waiting for space: its replicas need about {}, and do not fit on the new disk or \
          within retention-size; enlarge the disk or raise retention-size",

@@ -31,13 +31,13 @@ fn describe_certificate_expiry(until_s: i64, now_s: i64) -> String {
 
 /// Returns the one-sentence messages for operators that are shown with the cluster status. The list
 /// may be empty.
-pub(crate) fn operator_notes(membership: &Membership) -> Vec<String> {
+pub(crate) fn collect_cluster_status_messages(membership: &Membership) -> Vec<String> {
     let context = &membership.context;
     let mut notes: Vec<String> = context.membership_failure.lock().clone().into_iter().collect();
     if let Some(reason) = &*membership.rebuild_reason.lock() {
         notes.push(format!("{reason}; its replicas are being rebuilt from other nodes"));
     }
-    notes.extend(membership.local.corrupt.status_messages());
+    notes.extend(membership.local.corrupt.corruption_status_messages());
 
     let Some(cluster) = context.cluster.load_full() else { return notes };
     for member in cluster.lost.iter().filter_map(|node| cluster.members.get(node)) {
@@ -49,7 +49,7 @@ pub(crate) fn operator_notes(membership: &Membership) -> Vec<String> {
     }
 
     for (node, member) in cluster.storage_members() {
-        notes.extend(membership.local.connectivity.corrupt_shards_on(node).into_iter().map(|shard| {
+        notes.extend(membership.local.connectivity.corrupt_shards_on_node(node).into_iter().map(|shard| {
             format!(
                 "the replica of shard {shard} on node {} is corrupt; that node's status has the details",
                 member.name
@@ -59,7 +59,7 @@ pub(crate) fn operator_notes(membership: &Membership) -> Vec<String> {
     notes.extend(placement_report::placement_warnings(&membership.local, &cluster));
 
     let factor = cluster.settings.replication_factor();
-    let nodes = cluster.placement_sites().len();
+    let nodes = cluster.nodes_eligible_for_replicas().len();
     let possible = context.config.replication_factor.filter(|flag| (3..=nodes).contains(flag)).unwrap_or(3);
     if factor < possible && possible <= nodes {
         let risk = if factor == 1 { ", so the loss of any node loses data" } else { "" };
@@ -77,7 +77,7 @@ pub(crate) fn operator_notes(membership: &Membership) -> Vec<String> {
         ));
     }
 
-    for (a, b) in membership.local.connectivity.persistent_broken_links(BROKEN_LINK_CHECKS) {
+    for (a, b) in membership.local.connectivity.persistently_disconnected_node_pairs(BROKEN_LINK_CHECKS) {
         notes.push(format!(
             "nodes {} and {} cannot reach each other, or cannot open new connections: check the network and the certificates \
              between them",

@@ -91,7 +91,7 @@ pub(super) async fn node_withdrawal_blocker(
     cluster: &Cluster,
     node: NodeId,
 ) -> Option<String> {
-    let statuses = local.request_all_statuses().await;
+    let statuses = local.request_all_node_statuses().await;
     let replicas = cluster.replicas_on(node);
     let staying = replicas.iter().filter(|(.., placed)| !placed.leaving);
     if let Some(reason) =
@@ -105,9 +105,9 @@ pub(super) async fn node_withdrawal_blocker(
     (responding * 2 <= cluster.storage_members().count()).then(|| "too few other nodes respond".to_owned())
 }
 
-/// Returns the peers of `node` and whether they have all its data, to be recorded for its next
-/// start.
-pub(super) fn known_peers(cluster: &Cluster, node: NodeId) -> KnownPeers {
+/// Returns the addresses of the other storage nodes and whether they have all data of `node`, to be
+/// saved for its next start.
+pub(super) fn peer_addresses_and_data_redundancy(cluster: &Cluster, node: NodeId) -> KnownPeers {
     let has_enough_replicas =
         |shard| cluster.non_leaving_replicas(shard).filter(|(_, placed)| placed.node != node).count() >= 2;
     let others = cluster.storage_members().filter(|(other, _)| *other != node);
@@ -126,7 +126,7 @@ pub(crate) fn start_repair_task(membership: &Arc<Membership>) {
             // Stop if a peer has reported this node's removal. Nodes that were declared lost may
             // still form a quorum among themselves, and would not learn of their removal otherwise.
             if let Some(reason) = membership.local.connectivity.removal.get() {
-                return membership.mark_removed(reason.clone());
+                return membership.mark_node_removed_from_cluster(reason.clone());
             }
 
             let started = Instant::now();
@@ -148,7 +148,7 @@ async fn repair_corruption(membership: &Arc<Membership>) {
     let local = &membership.local;
     let Some(cluster) = context.cluster.load_full() else { return };
     for (_, group) in context.running_shards() {
-        if let Target::Shard(shard) = group.apply_target() {
+        if let Target::Shard(shard) = group.state_machine() {
             repair_day_files(local, group.id.0, shard).await;
         }
     }
@@ -163,8 +163,9 @@ async fn repair_corruption(membership: &Arc<Membership>) {
     if corrupt_replicas.is_empty() || context.storage_failure().is_some() {
         return;
     }
-    let statuses = local.request_all_statuses().await;
-    // Withdraw one replica at a time, because each withdrawal affects whether the next is safe.
+    let statuses = local.request_all_node_statuses().await;
+    // Remove one corrupt replica from its Raft group at a time, because each removal affects
+    // whether the next is safe.
     for (replica, corruption) in corrupt_replicas {
         match replace_corrupt_replica(membership, &cluster, &statuses, ReplicaId(replica), corruption.shard)
             .await
@@ -183,7 +184,7 @@ async fn repair_corruption(membership: &Arc<Membership>) {
 /// with intact ones from other replicas.
 async fn repair_day_files(local: &LocalShards, replica: u64, shard: &Arc<Shard>) {
     let context = &local.context;
-    if let Some(reason) = shard.first_record_corruption() {
+    if let Some(reason) = shard.first_corruption_outside_day_files() {
         local.corrupt.record_corruption(replica, shard.id(), &reason);
     }
 
@@ -193,7 +194,7 @@ async fn repair_day_files(local: &LocalShards, replica: u64, shard: &Arc<Shard>)
         let mut sources = context.replica_nodes(shard.id());
         sources.retain(|node| reachable.contains(node));
 
-        match file_repair::repair_from_peers(context, shard, &file, &sources).await {
+        match file_repair::repair_day_file_from_peers(context, shard, &file, &sources).await {
             Ok(()) => {
                 tracing::warn!(reason = %file.reason, "replaced a corrupt day file with that of another replica");
                 context.metrics.corruption_repairs.inc();
@@ -283,19 +284,20 @@ async fn replace_corrupt_replica(
     }
     fetch_state::prefetch_shard_state(context, shard, intact.into_values().collect()).await?;
 
-    // Check again that the replica can be withdrawn, because the snapshot transfer may have taken
-    // hours.
+    // Check again that the replica can be removed from its Raft group, because the snapshot
+    // transfer may have taken hours.
     let cluster = context.cluster_state().map_err(|failure| failure.to_string())?;
     if let Some(reason) = replica_withdrawal_blocker(
         &cluster,
-        &membership.local.request_all_statuses().await,
+        &membership.local.request_all_node_statuses().await,
         shard,
         context.node,
     ) {
         return Err(reason);
     }
-    let command = meta::renew_replica(&cluster, shard, replica).ok_or("it is leaving this node")?;
-    if !context.commit_command(&command).await.map_err(|failure| failure.to_string())? {
+    let command =
+        meta::recreate_replica_with_new_id(&cluster, shard, replica).ok_or("it is leaving this node")?;
+    if !context.commit_meta_command(&command).await.map_err(|failure| failure.to_string())? {
         return Err("the cluster state has just changed".to_owned());
     }
 
@@ -306,7 +308,7 @@ async fn replace_corrupt_replica(
     }
     // If the old replica is open, `remove_departed_replicas` closes and deletes it and then starts
     // the new one.
-    if !context.store.open_replicas().contains(&(shard, replica)) {
+    if !context.store.list_open_replicas().contains(&(shard, replica)) {
         membership.replace_failed_replica(shard);
     }
     Ok(())
@@ -344,11 +346,14 @@ pub(super) fn detect_node_corruption(
     }
 
     let group = GroupId(meta_replica);
-    let durable =
-        Target::Meta(Arc::clone(&context.store)).durable_mark()?.last.map(|last| to_wal_log_id(&last));
+    let durable = Target::Meta(Arc::clone(&context.store))
+        .durable_applied_state()?
+        .last
+        .map(|last| to_wal_log_id(&last));
     let mut state = context.log.group_state(group);
     if let (Err(LogError::Corrupt { .. }), Some(durable)) = (&state, durable) {
-        // The corrupt entries may be below the durable index, where they can be purged.
+        // The corrupt WAL entries may precede the last index whose effect is durably stored, in
+        // which case they can be purged.
         context.log.purge_blocking(group, durable)?;
         state = context.log.group_state(group);
     }
@@ -363,7 +368,7 @@ pub(super) fn detect_node_corruption(
 }
 
 /// Requests new replicas for this node because of corruption, before any of the old ones starts.
-pub(super) async fn renew_corrupt_replicas(
+pub(super) async fn request_replacements_for_corrupt_replicas(
     membership: &Arc<Membership>,
     meta_replica: u64,
     corruption: String,
@@ -373,8 +378,8 @@ pub(super) async fn renew_corrupt_replicas(
     *membership.rebuild_reason.lock() = Some(format!("data of this node was corrupt ({corruption})"));
     membership.known_addresses.lock().extend(context.data_dir.known_peers().addresses);
 
-    let candidate = context.local_candidate();
-    let facts = context.node_facts();
+    let candidate = context.local_node_join_info();
+    let facts = context.local_node_runtime_info();
     let request = Request::Renew { candidate, facts, meta_replica, is_corrupt: true };
     let mut blocker = "no other node has responded yet".to_owned();
 
@@ -390,7 +395,7 @@ pub(super) async fn renew_corrupt_replicas(
                     context.metrics.corruption_repairs.inc();
                     return context.data_dir.clear_corruption();
                 }
-                Ok(Response::Removed(reason)) => membership.mark_removed(reason),
+                Ok(Response::Removed(reason)) => membership.mark_node_removed_from_cluster(reason),
                 Ok(Response::Rejected(reason)) => blocker = reason,
                 Ok(other) => tracing::warn!(?other, "unexpected response to a request for new replicas"),
                 Err(failure) => tracing::info!(error = %failure, "no new replicas for this node yet"),
@@ -398,7 +403,7 @@ pub(super) async fn renew_corrupt_replicas(
         }
 
         if !membership.should_stop() {
-            membership.set_waiting_reason(format!(
+            membership.set_cluster_join_wait_reason(format!(
                 "data of this node is corrupt ({corruption}), and other nodes must assign it new replicas: {blocker}"
             ));
             tokio::time::sleep(CHECK_INTERVAL * 3).await;
@@ -412,7 +417,7 @@ pub(super) fn clean_up_corrupt_data(context: &Context) {
     if context.stopping.load(Ordering::Relaxed) || !matches!(context.data_dir.corruption_reason(), Ok(None)) {
         return;
     }
-    if let Err(error) = context.data_dir.delete_corrupt_parts() {
+    if let Err(error) = context.data_dir.delete_quarantined_directories() {
         tracing::warn!(%error, "failed to delete the corrupt part of the data directory");
     }
 }
@@ -447,7 +452,8 @@ mod tests {
                 .contains("1 of 2")
         );
         assert!(
-            known_peers(&cluster, node).have_all_data && known_peers(&cluster, node).addresses.len() == 2
+            peer_addresses_and_data_redundancy(&cluster, node).have_all_data
+                && peer_addresses_and_data_redundancy(&cluster, node).addresses.len() == 2
         );
 
         let unreplicated = test_cluster(3, 1);
@@ -457,6 +463,6 @@ mod tests {
                 .unwrap()
                 .contains("no other replica")
         );
-        assert!(!known_peers(&unreplicated, owner).have_all_data);
+        assert!(!peer_addresses_and_data_redundancy(&unreplicated, owner).have_all_data);
     }
 }

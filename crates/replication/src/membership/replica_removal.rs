@@ -26,11 +26,11 @@ pub(super) fn remove_departed_replicas(membership: &Arc<Membership>) {
         .all_shards()
         .into_iter()
         .filter(|shard| local_replicas.iter().all(|(id, ..)| id != shard));
-    // If a new local replica succeeds the old one, it takes over the stored data (see
-    // `fetch_state`), unless the old one is still open.
+    // If a new replica of the shard replaces the removed one on this node, it takes over the stored
+    // data (see `fetch_state`), unless the removed one is still open.
     let stored = elsewhere.filter_map(|shard| Some((shard, context.store.local_replica_id(shard).ok()??)));
     let candidates: BTreeMap<ShardId, ReplicaId> =
-        context.store.open_replicas().into_iter().chain(stored).collect();
+        context.store.list_open_replicas().into_iter().chain(stored).collect();
 
     for (shard, replica) in candidates.into_iter().filter(|(_, replica)| cluster.is_replica_removed(*replica))
     {
@@ -87,11 +87,11 @@ async fn close_and_delete_replica(
         .remove_group(GroupId(replica.0), Box::new(|_| {}))
         .map_err(|error| Failure::internal(error.to_string()))?;
 
-    // Keep the repair directory if a new replica of the shard replaces this one on this node,
-    // because it starts from the state fetched there.
+    // Keep the shard's repair directory if a new replica replaces this one on this node, because
+    // the new one starts from the shard data that was fetched into it.
     let has_successor = context.replica_nodes(shard).contains(&context.node);
-    let repair_dir = (!has_successor).then(|| context.data_dir.repair_dir(shard));
-    for dir in repair_dir.into_iter().chain([context.data_dir.incoming_dir(replica.0)]) {
+    let repair_dir = (!has_successor).then(|| context.data_dir.shard_repair_dir(shard));
+    for dir in repair_dir.into_iter().chain([context.data_dir.incoming_snapshot_dir(replica.0)]) {
         match std::fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(Failure::internal(format!("failed to remove {}: {error}", dir.display())));
@@ -100,14 +100,17 @@ async fn close_and_delete_replica(
         }
     }
 
-    local.quarantine.remove_record(replica.0).map_err(|error| Failure::internal(error.to_string()))?;
+    local
+        .quarantine
+        .remove_quarantine_record(replica.0)
+        .map_err(|error| Failure::internal(error.to_string()))?;
     state_comparison::update_divergence_metrics(local);
     let label = ShardLabel { shard: shard.0 };
     context.metrics.lag.remove(&label);
     context.metrics.terms.remove(&label);
     context.metrics.replicas_moved_away.inc();
 
-    local.notify_state_change();
+    local.notify_group_state_change();
     tracing::info!(shard = shard.0, replica = replica.0, "a replica has left this node; deleted its data");
     Ok(())
 }

@@ -63,8 +63,8 @@ impl LocalReplicas {
     ) -> Self {
         let mut local = Self {
             required_responses: match (stored, founders) {
-                // A node that has never seen the group's voters was admitted by at least one other
-                // member.
+                // A node that has never seen the meta group's voters was admitted by at least one
+                // other member, so it needs one response.
                 (None, 0) if voters.is_empty() => 1,
                 (Some(_), _) | (None, 0) => voters.len() / 2,
                 (None, founders) => founders / 2,
@@ -74,8 +74,8 @@ impl LocalReplicas {
         };
         local.record_log_position(context, meta_replica);
 
-        // Ignore a cluster state from before this node got its current replicas, because it lists
-        // the replicas that they replaced.
+        // Ignore a stored cluster state that predates this node's current replicas, because it
+        // still lists the node's earlier replicas.
         let record = stored.and_then(|cluster| Some((cluster, cluster.members.get(&context.node)?)));
         let Some((cluster, _)) = record.filter(|(_, member)| member.meta_replica == meta_replica) else {
             return local;
@@ -102,7 +102,11 @@ impl LocalReplicas {
     }
 
     /// Returns evidence from a peer's `record` that this data directory is stale, if there is any.
-    fn find_stale_evidence(&self, history: DataDirHistory, record: &PeerRecord) -> Option<String> {
+    fn find_evidence_of_stale_data_dir(
+        &self,
+        history: DataDirHistory,
+        record: &PeerRecord,
+    ) -> Option<String> {
         if record.age >= history.age {
             return Some(format!(
                 "it has age {}, and the cluster has seen it at age {}",
@@ -129,7 +133,10 @@ impl LocalReplicas {
 
     /// Returns whether the leaders of all groups confirm that this node's replicas have every entry
     /// that they acknowledged.
-    fn is_confirmed_by_leaders<'a>(&self, records: &(impl Iterator<Item = &'a PeerRecord> + Clone)) -> bool {
+    fn is_log_confirmed_current_by_leaders<'a>(
+        &self,
+        records: &(impl Iterator<Item = &'a PeerRecord> + Clone),
+    ) -> bool {
         self.replicas.iter().filter(|(replica, _)| !self.sole_replicas.contains(replica)).all(
             |(replica, (last, term))| {
                 records.clone().flat_map(|record| &record.replicas).any(|remembered| {
@@ -149,7 +156,7 @@ fn read_latest_meta_state(
     context: &Context,
     meta_replica: u64,
 ) -> Result<(Option<Cluster>, BTreeSet<u64>), ReplicationError> {
-    let mark = Target::Meta(Arc::clone(&context.store)).applied_mark()?;
+    let mark = Target::Meta(Arc::clone(&context.store)).last_applied_state()?;
     let mut voters = mark.membership.membership().voter_ids().collect();
 
     let log = GroupLog::new(Arc::clone(&context.log), GroupId(meta_replica));
@@ -163,7 +170,7 @@ fn read_latest_meta_state(
         }
     }
 
-    Ok((meta::read_cluster_with_commands(context.store.meta_table(), commands)?, voters))
+    Ok((meta::preview_cluster_state_after_commands(context.store.meta_table(), commands)?, voters))
 }
 
 /// Waits until the data directory is confirmed as current or has been assigned new replicas, so
@@ -187,7 +194,7 @@ pub(super) async fn verify_data_dir(
         founders.len(),
         meta_replica,
     );
-    let history = membership.context.data_dir.history();
+    let history = membership.context.data_dir.age_and_copy_flag();
     let mut members = stored.map_or(founders, |cluster| cluster.members);
     // A member restored from a backup has no address before its first start. It needs responses
     // from all members: if the backup was restored twice, any one of them may be the only one with
@@ -202,7 +209,7 @@ pub(super) async fn verify_data_dir(
         membership.exchange_hellos().await;
     }
 
-    let mut meta_index = membership.context.store.meta_table().applied_mark().0.0;
+    let mut meta_index = membership.context.store.meta_table().applied_index_and_raft_state().0.0;
     let mut records = BTreeMap::new();
     while !membership.should_stop() {
         match fetch_peer_records(membership, &local, &members, &mut records).await {
@@ -213,9 +220,18 @@ pub(super) async fn verify_data_dir(
             _ => {}
         }
 
-        let evidence = records.values().find_map(|record| local.find_stale_evidence(history, record));
+        let evidence =
+            records.values().find_map(|record| local.find_evidence_of_stale_data_dir(history, record));
         if let Some(reason) = evidence {
-            return renew_stale_replicas(membership, &local, meta_replica, &members, &records, reason).await;
+            return request_replacement_of_stale_replicas(
+                membership,
+                &local,
+                meta_replica,
+                &members,
+                &records,
+                reason,
+            )
+            .await;
         }
 
         let pending = members
@@ -228,7 +244,7 @@ pub(super) async fn verify_data_dir(
         }
 
         let names = pending.join(", ");
-        membership.set_waiting_reason(if history.is_copy {
+        membership.set_cluster_join_wait_reason(if history.is_copy {
             format!(
                 "this data directory was copied: all other nodes must confirm that it is the latest, and {names} did not yet; \
                  if that node is lost, replace it first (isobar cluster replace), or start this node with an empty directory \
@@ -248,12 +264,22 @@ pub(super) async fn verify_data_dir(
 
     if history.is_copy && !membership.should_stop() {
         let confirmed_peers = records.values().filter(|record| !record.is_possibly_stale).count();
-        if !local.is_confirmed_by_leaders(&records.values()) && confirmed_peers > members.len() / 2 {
+        if !local.is_log_confirmed_current_by_leaders(&records.values())
+            && confirmed_peers > members.len() / 2
+        {
             let reason = "it was copied, and no node can confirm that it is the latest".to_owned();
-            return renew_stale_replicas(membership, &local, meta_replica, &members, &records, reason).await;
+            return request_replacement_of_stale_replicas(
+                membership,
+                &local,
+                meta_replica,
+                &members,
+                &records,
+                reason,
+            )
+            .await;
         }
         tracing::info!("this data directory was copied; no node knows of a newer one");
-        membership.context.data_dir.set_history(DataDirHistory { is_copy: false, ..history })?;
+        membership.context.data_dir.set_age_and_copy_flag(DataDirHistory { is_copy: false, ..history })?;
     }
     Ok(())
 }
@@ -274,9 +300,9 @@ async fn fetch_peer_records(
     nodes.retain(|node| *node != context.node && !records.contains_key(node));
 
     for (node, member) in members.iter().filter(|(node, _)| nodes.contains(node)) {
-        context.peers.set_name(*node, &member.name);
+        context.peers.set_peer_name(*node, &member.name);
         if context.peers.peer_address(*node).is_none() && !member.address.is_empty() {
-            context.peers.set_address(*node, &member.address);
+            context.peers.set_peer_address(*node, &member.address);
         }
     }
 
@@ -295,7 +321,7 @@ async fn fetch_peer_records(
                 }
                 records.insert(node, record);
             }
-            Ok(Response::Removed(reason)) => membership.mark_removed(reason),
+            Ok(Response::Removed(reason)) => membership.mark_node_removed_from_cluster(reason),
             // The peer has no cluster state, because it has only just joined or is still
             // bootstrapping.
             Ok(Response::Rejected(reason)) => {
@@ -313,7 +339,7 @@ async fn fetch_peer_records(
 }
 
 /// Requests new replicas for this node because its data directory is stale.
-async fn renew_stale_replicas(
+async fn request_replacement_of_stale_replicas(
     membership: &Arc<Membership>,
     local: &LocalReplicas,
     meta_replica: u64,
@@ -322,10 +348,10 @@ async fn renew_stale_replicas(
     evidence: String,
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
-    let history = context.data_dir.history();
+    let history = context.data_dir.age_and_copy_flag();
     if local.is_sole_meta_voter {
         tracing::error!(error = %evidence, "this data directory is stale, and the other nodes have no quorum without it: data written since is lost");
-        return context.data_dir.set_history(DataDirHistory { is_copy: false, ..history });
+        return context.data_dir.set_age_and_copy_flag(DataDirHistory { is_copy: false, ..history });
     }
 
     tracing::error!(
@@ -340,11 +366,13 @@ async fn renew_stale_replicas(
     // Raise the data directory's age counter above any value that a peer has seen, so that the next
     // restored copy is detected too.
     let max_seen_age = records.values().map(|record| record.age).max().unwrap_or(0);
-    context.data_dir.set_history(DataDirHistory { age: history.age.max(max_seen_age + 1), ..history })?;
+    context
+        .data_dir
+        .set_age_and_copy_flag(DataDirHistory { age: history.age.max(max_seen_age + 1), ..history })?;
 
     let request = Request::Renew {
-        candidate: context.local_candidate(),
-        facts: context.node_facts(),
+        candidate: context.local_node_join_info(),
+        facts: context.local_node_runtime_info(),
         meta_replica,
         is_corrupt: false,
     };
@@ -356,18 +384,19 @@ async fn renew_stale_replicas(
                     membership
                         .set_membership_state(MembershipState::Member { cluster_id, meta_replica })
                         .await?;
-                    return context
-                        .data_dir
-                        .set_history(DataDirHistory { is_copy: false, ..context.data_dir.history() });
+                    return context.data_dir.set_age_and_copy_flag(DataDirHistory {
+                        is_copy: false,
+                        ..context.data_dir.age_and_copy_flag()
+                    });
                 }
-                Ok(Response::Removed(reason)) => membership.mark_removed(reason),
+                Ok(Response::Removed(reason)) => membership.mark_node_removed_from_cluster(reason),
                 Ok(other) => tracing::warn!(?other, "unexpected response to a request for new replicas"),
                 Err(failure) => tracing::info!(error = %failure, "no new replicas for this node yet"),
             }
         }
 
         if !membership.should_stop() {
-            membership.set_waiting_reason(
+            membership.set_cluster_join_wait_reason(
                 "this data directory is a stale state of this node: waiting for the other nodes to assign it new replicas, \
                  which requires a quorum without it"
                     .to_owned(),
@@ -380,22 +409,22 @@ async fn renew_stale_replicas(
 
 /// Responds with what this node has recorded about the node `from` and its `replicas`, which `from`
 /// uses to detect a stale data directory. Works even before the local groups have started.
-pub(crate) fn handle_peer_record_request(
+pub(crate) fn respond_to_stale_data_dir_check(
     context: &Context,
     from: NodeId,
     replicas: &[u64],
 ) -> Result<Response, Failure> {
     let committed = match context.cluster.load_full() {
         Some(cluster) => Some(cluster),
-        None => meta::read_cluster(context.store.meta_table())?.map(Arc::new),
+        None => meta::read_cluster_state(context.store.meta_table())?.map(Arc::new),
     };
-    if let Some(removed) = handlers::removal_response(committed.as_deref(), from) {
+    if let Some(removed) = handlers::response_if_node_was_removed(committed.as_deref(), from) {
         return Ok(removed);
     }
 
-    // Include unapplied log entries: the data directory age that a peer has announced is valid
-    // whether or not it was committed.
-    let cluster = match context.data_dir.identity().meta_replica() {
+    // Read the cluster state including unapplied log entries: the age counter that a peer has
+    // announced for its data directory is valid whether or not the entry was committed.
+    let cluster = match context.data_dir.identity().meta_group_replica_id() {
         Some(meta_replica) => read_latest_meta_state(context, meta_replica)?.0,
         None => None,
     };
@@ -421,9 +450,9 @@ pub(crate) fn handle_peer_record_request(
     };
 
     Ok(Response::PeerRecord(PeerRecord {
-        applied_index: context.store.meta_table().applied_mark().0.0,
+        applied_index: context.store.meta_table().applied_index_and_raft_state().0.0,
         age: cluster.members.get(&from).map_or(0, |member| member.facts.age),
-        is_possibly_stale: context.data_dir.history().is_copy,
+        is_possibly_stale: context.data_dir.age_and_copy_flag().is_copy,
         members: cluster.members.clone(),
         replicas: replicas.iter().map(replica_record).collect(),
     }))
@@ -441,16 +470,16 @@ fn sibling_replica_on(cluster: &Cluster, node: NodeId, replica: ReplicaId) -> Op
 
 /// Drops the WAL entries of replicas that were removed from this node, and deletes corrupt data.
 /// Called once all local replicas are ready.
-pub(super) fn clean_up_old_replicas(membership: &Membership, cluster: &Cluster) {
+pub(super) fn delete_data_of_removed_replicas(membership: &Membership, cluster: &Cluster) {
     let context = &membership.context;
-    let meta_replica = context.data_dir.identity().meta_replica();
+    let meta_replica = context.data_dir.identity().meta_group_replica_id();
     let recorded = cluster.members.get(&context.node).map(|member| member.meta_replica);
     let Some(meta_replica) = meta_replica.filter(|meta_replica| Some(*meta_replica) == recorded) else {
         return;
     };
 
     let running: BTreeSet<u64> = context.groups.read().keys().copied().collect();
-    for (group, ..) in context.log.list_groups() {
+    for (group, ..) in context.log.list_raft_groups() {
         if group.0 != meta_replica
             && cluster.is_replica_removed(ReplicaId(group.0))
             && !running.contains(&group.0)
@@ -470,7 +499,7 @@ pub(super) fn clean_up_old_replicas(membership: &Membership, cluster: &Cluster) 
 mod tests {
     use super::*;
 
-    fn test_local_replicas() -> LocalReplicas {
+    fn local_replicas_fixture() -> LocalReplicas {
         let replicas = BTreeMap::from([(7, (100, 3)), (8, (50, 2)), (9, (10, 1))]);
         LocalReplicas {
             replicas,
@@ -480,7 +509,7 @@ mod tests {
         }
     }
 
-    fn test_peer_record(age: u64, replicas: &[(u64, u64, u64, u64)]) -> PeerRecord {
+    fn peer_record_fixture(age: u64, replicas: &[(u64, u64, u64, u64)]) -> PeerRecord {
         let replica_record = |&(replica, leader_term, acknowledged, last_led_term): &_| ReplicaRecord {
             replica,
             leader_term,
@@ -493,24 +522,25 @@ mod tests {
     #[test]
     fn peer_records_reveal_a_stale_data_dir() {
         let history = DataDirHistory { age: 5, is_copy: false };
-        let stale_evidence = |record: PeerRecord| test_local_replicas().find_stale_evidence(history, &record);
+        let stale_evidence =
+            |record: PeerRecord| local_replicas_fixture().find_evidence_of_stale_data_dir(history, &record);
 
         // The records that peers have after a normal restart show no sign of a stale data
         // directory.
         for record in [
-            test_peer_record(4, &[(7, 3, 100, 0), (8, 2, 49, 2)]),
-            test_peer_record(0, &[(7, 0, 0, 3), (1, 9, 9, 9)]),
+            peer_record_fixture(4, &[(7, 3, 100, 0), (8, 2, 49, 2)]),
+            peer_record_fixture(0, &[(7, 0, 0, 3), (1, 9, 9, 9)]),
             // A deposed leader of an older term remembers entries that were truncated since.
-            test_peer_record(4, &[(7, 2, 120, 1)]),
+            peer_record_fixture(4, &[(7, 2, 120, 1)]),
         ] {
             assert_eq!(stale_evidence(record), None);
         }
 
         for (record, expected) in [
-            (test_peer_record(5, &[]), "seen it at age 5"),
-            (test_peer_record(4, &[(7, 3, 101, 0)]), "had acknowledged entry 101"),
-            (test_peer_record(4, &[(7, 4, 1, 0)]), "in term 4"),
-            (test_peer_record(4, &[(8, 0, 0, 3)]), "led in term 3"),
+            (peer_record_fixture(5, &[]), "seen it at age 5"),
+            (peer_record_fixture(4, &[(7, 3, 101, 0)]), "had acknowledged entry 101"),
+            (peer_record_fixture(4, &[(7, 4, 1, 0)]), "in term 4"),
+            (peer_record_fixture(4, &[(8, 0, 0, 3)]), "led in term 3"),
         ] {
             assert!(
                 stale_evidence(record.clone()).is_some_and(|reason| reason.contains(expected)),
@@ -521,12 +551,16 @@ mod tests {
 
     #[test]
     fn copied_data_dir_is_current_if_all_leaders_confirm_it() {
-        let confirmed =
-            |records: &[PeerRecord]| test_local_replicas().is_confirmed_by_leaders(&records.iter());
-        assert!(confirmed(&[test_peer_record(4, &[(7, 3, 100, 0)]), test_peer_record(4, &[(8, 2, 50, 0)])]));
-        assert!(!confirmed(&[test_peer_record(4, &[(7, 3, 100, 0)])]), "the other group has no leader");
+        let confirmed = |records: &[PeerRecord]| {
+            local_replicas_fixture().is_log_confirmed_current_by_leaders(&records.iter())
+        };
+        assert!(confirmed(&[
+            peer_record_fixture(4, &[(7, 3, 100, 0)]),
+            peer_record_fixture(4, &[(8, 2, 50, 0)])
+        ]));
+        assert!(!confirmed(&[peer_record_fixture(4, &[(7, 3, 100, 0)])]), "the other group has no leader");
         assert!(
-            !confirmed(&[test_peer_record(4, &[(7, 3, 100, 0), (8, 3, 50, 0)])]),
+            !confirmed(&[peer_record_fixture(4, &[(7, 3, 100, 0), (8, 3, 50, 0)])]),
             "the leader's term differs"
         );
         assert!(!confirmed(&[]));

@@ -14,7 +14,7 @@ impl Writer {
         numbers.iter().for_each(|number| self.write_u64(*number));
     }
 
-    pub(super) fn write_candidate(&mut self, candidate: &Candidate) {
+    pub(super) fn write_node_identity_and_config(&mut self, candidate: &Candidate) {
         self.write_u64(candidate.node.0);
         for text in [&candidate.name, &candidate.zone, &candidate.address] {
             self.write_str(text);
@@ -34,7 +34,7 @@ impl Writer {
         }
     }
 
-    pub(super) fn write_node_facts(&mut self, facts: NodeFacts) {
+    pub(super) fn write_node_runtime_info(&mut self, facts: NodeFacts) {
         self.write_u64(facts.age);
         self.write_u64(facts.incarnation);
         self.write_u64(facts.certificate_until.cast_unsigned());
@@ -53,7 +53,7 @@ impl Writer {
         }
     }
 
-    pub(super) fn write_deletion(&mut self, deletion: &Deletion) {
+    pub(super) fn write_series_deletion(&mut self, deletion: &Deletion) {
         self.write_str(deletion.tenant.as_str());
         self.write_u64(deletion.range.after.cast_unsigned());
         self.write_u64(deletion.range.until.cast_unsigned());
@@ -63,7 +63,7 @@ impl Writer {
             self.write_u64(matchers.len() as u64);
             for matcher in matchers {
                 self.write_str(matcher.name());
-                self.write_u8(match matcher.op() {
+                self.write_u8(match matcher.match_op() {
                     MatchOp::Equal => 0,
                     MatchOp::NotEqual => 1,
                     MatchOp::Regex => 2,
@@ -74,7 +74,7 @@ impl Writer {
         }
     }
 
-    pub(super) fn write_replacement(&mut self, replacement: &Replacement) {
+    pub(super) fn write_sample_replacement(&mut self, replacement: &Replacement) {
         self.write_u64(replacement.id);
         self.write_str(replacement.tenant.as_str());
         self.write_u64(replacement.range.after.cast_unsigned());
@@ -83,8 +83,8 @@ impl Writer {
         replacement.series.iter().for_each(|labels| self.write_bytes(labels.as_bytes()));
     }
 
-    pub(super) fn write_hello(&mut self, hello: &Hello) {
-        self.write_candidate(&hello.from);
+    pub(super) fn write_peer_hello_message(&mut self, hello: &Hello) {
+        self.write_node_identity_and_config(&hello.from);
         let (phase, cluster_id) = match hello.phase {
             Phase::Empty => (0, 0),
             Phase::Bootstrapping { cluster_id } => (1, cluster_id),
@@ -115,7 +115,7 @@ impl Reader<'_> {
         Some(numbers)
     }
 
-    pub(super) fn read_candidate(&mut self) -> Option<Candidate> {
+    pub(super) fn read_node_identity_and_config(&mut self) -> Option<Candidate> {
         let node = NodeId(self.read_u64()?);
         let name = self.read_string()?;
         let zone = self.read_string()?;
@@ -135,7 +135,7 @@ impl Reader<'_> {
         Some(members)
     }
 
-    pub(super) fn read_node_facts(&mut self) -> Option<NodeFacts> {
+    pub(super) fn read_node_runtime_info(&mut self) -> Option<NodeFacts> {
         let age = self.read_u64()?;
         let incarnation = self.read_u64()?;
         Some(NodeFacts { age, incarnation, certificate_until: self.read_u64()?.cast_signed() })
@@ -166,8 +166,8 @@ impl Reader<'_> {
         })
     }
 
-    pub(super) fn read_hello(&mut self) -> Option<Hello> {
-        let from = self.read_candidate()?;
+    pub(super) fn read_peer_hello_message(&mut self) -> Option<Hello> {
+        let from = self.read_node_identity_and_config()?;
         let phase = self.read_u8()?;
         let cluster_id = self.read_u64()?;
         let phase = match phase {
@@ -194,7 +194,7 @@ impl Reader<'_> {
         u32::try_from(self.read_u64()?).ok().map(ShardId)
     }
 
-    pub(super) fn read_deletion(&mut self) -> Option<Deletion> {
+    pub(super) fn read_series_deletion(&mut self) -> Option<Deletion> {
         let tenant = TenantId::new(&self.read_string()?).ok()?;
         let after = self.read_u64()?.cast_signed();
         let until = self.read_u64()?.cast_signed();
@@ -219,12 +219,12 @@ impl Reader<'_> {
         Some(Deletion { tenant, selectors, range: TimeRange { after, until } })
     }
 
-    pub(super) fn read_replacement(&mut self) -> Option<Replacement> {
+    pub(super) fn read_sample_replacement(&mut self) -> Option<Replacement> {
         let id = self.read_u64()?;
         let tenant = TenantId::new(&self.read_string()?).ok()?;
         let range =
             TimeRange { after: self.read_u64()?.cast_signed(), until: self.read_u64()?.cast_signed() };
-        let series = (0..self.read_u64()?).map(|_| Labels::from_canonical(self.read_bytes()?).ok());
+        let series = (0..self.read_u64()?).map(|_| Labels::from_canonical_bytes(self.read_bytes()?).ok());
         Some(Replacement { id, tenant, series: series.collect::<Option<_>>()?, range })
     }
 

@@ -53,7 +53,7 @@ pub(crate) struct ReplicaRecord {
     pub(crate) replica: u64,
     /// The term in which the responding node is the group's leader; 0 if it is not the leader.
     pub(crate) leader_term: u64,
-    /// The last log index that the peer has acknowledged in the term `leads`.
+    /// The last log index that the peer has acknowledged in the term `leader_term`.
     pub(crate) acknowledged: u64,
     /// The last term in which the peer was the leader, according to the responding node's vote.
     pub(crate) last_led_term: u64,
@@ -64,7 +64,8 @@ pub(crate) struct ReplicaRecord {
 pub(crate) struct PeerRecord {
     /// The index up to which the responding node has applied the meta group's log.
     pub(crate) applied_index: u64,
-    /// The age counter of the peer's data directory, as the peer last announced it.
+    /// The age counter of the peer's data directory, as the peer last announced it. The counter
+    /// grows over time, so a lower value reveals a stale copy.
     pub(crate) age: u64,
     /// Whether the responding node is unsure that its own data directory is the latest.
     pub(crate) is_possibly_stale: bool,
@@ -100,7 +101,8 @@ pub(crate) enum Verdict {
     Identical,
     /// The replicas' states differ, and no quorum has the same hash.
     Undecided,
-    /// A quorum of the voters has `hash`. The `healthy` replicas have it; the others have diverged.
+    /// A quorum of the voters has the state hash `hash`. The `healthy` replicas have it; the others
+    /// have diverged.
     Majority { hash: u64, healthy: Vec<u64> },
 }
 
@@ -116,9 +118,9 @@ pub(crate) enum Request {
     /// Requests what the receiver has recorded about the sender and about the sender's replicas
     /// with these ids, to detect a stale data directory.
     PeerRecord(Vec<u64>),
-    /// Requests new replicas for a stale data directory, in place of those that the sender had
-    /// together with `meta_replica`. If `is_corrupt` is set, they are granted only if other nodes
-    /// have all the data.
+    /// Requests new replicas because the sender's data directory is stale. They replace those that
+    /// it had when its meta group replica was `meta_replica`. If `is_corrupt` is set, they are
+    /// granted only if other nodes have all the data.
     Renew { candidate: Candidate, facts: NodeFacts, meta_replica: u64, is_corrupt: bool },
     /// Proposes a command to the meta group. The receiver must be its leader.
     Command(Vec<u8>),
@@ -137,15 +139,16 @@ pub(crate) enum Request {
     Fence { shard: ShardId, fence: Fence },
     /// Requests consent to hibernate these idle groups, which the sender leads.
     Hibernate(Vec<HibernationRequest>),
-    /// Requests the state hashes of these replicas of the receiver.
+    /// Requests the hashes of the replicated state of the listed replicas on the receiving node.
     Compare(Vec<ComparisonRequest>),
-    /// Delivers the results of comparing the receiver's replicas with the others.
+    /// Delivers the results of comparing the state hashes of the receiving node's replicas with
+    /// those of the other replicas.
     ComparisonResults(Vec<ComparisonResult>),
     /// Requests the digests of the samples of whole days. Each pair is the id of a replica on the
     /// receiver and a day.
     Digests(Vec<(u64, i64)>),
-    /// Reports that a quorum has `hash` for the samples of `day`, and that the receiver's `replica`
-    /// has differed since the log index `from`.
+    /// Reports that a quorum of replicas has `hash` for the samples of `day`, and that `replica` on
+    /// the receiving node has differed from them since the log index `from`.
     DayMismatch { replica: u64, day: i64, hash: u64, from: u64 },
     /// Requests the approximate total size of the receiver's replicas of these shards.
     Size(Vec<ShardId>),

@@ -32,8 +32,9 @@ pub(crate) enum RecoveryRequest {
 }
 
 impl Writer {
-    pub(super) fn write_replica_log(&mut self, log: &ReplicaLog) {
-        for number in [log.node.0, log.group.group_number(), log.replica, log.last.term, log.last.index] {
+    pub(super) fn write_replica_log_state(&mut self, log: &ReplicaLog) {
+        for number in [log.node.0, log.group.raft_group_number(), log.replica, log.last.term, log.last.index]
+        {
             self.write_u64(number);
         }
         self.write_bytes(&encode_membership(&log.membership));
@@ -47,17 +48,17 @@ impl Writer {
             }
             RecoveryRequest::Promote(log) => {
                 self.write_u8(1);
-                self.write_replica_log(log);
+                self.write_replica_log_state(log);
             }
         }
     }
 }
 
 impl Reader<'_> {
-    pub(super) fn read_replica_log(&mut self) -> Option<ReplicaLog> {
+    pub(super) fn read_replica_log_state(&mut self) -> Option<ReplicaLog> {
         Some(ReplicaLog {
             node: NodeId(self.read_u64()?),
-            group: Subject::from_group_number(self.read_u64()?)?,
+            group: Subject::from_raft_group_number(self.read_u64()?)?,
             replica: self.read_u64()?,
             last: LogId { term: self.read_u64()?, index: self.read_u64()? },
             membership: decode_membership(self.read_bytes()?)?,
@@ -69,7 +70,7 @@ impl Reader<'_> {
             0 => Some(RecoveryRequest::Logs {
                 removed: self.read_u64_list()?.into_iter().map(NodeId).collect(),
             }),
-            1 => Some(RecoveryRequest::Promote(self.read_replica_log()?)),
+            1 => Some(RecoveryRequest::Promote(self.read_replica_log_state()?)),
             _ => None,
         }
     }

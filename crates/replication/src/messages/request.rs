@@ -44,7 +44,7 @@ impl Request {
         match self {
             Self::Hello(hello) => {
                 out.write_u8(1);
-                out.write_hello(hello);
+                out.write_peer_hello_message(hello);
             }
             Self::Bootstrap(agreement) => {
                 out.write_u8(2);
@@ -54,8 +54,8 @@ impl Request {
             }
             Self::Join { candidate, facts, replaces } => {
                 out.write_u8(3);
-                out.write_candidate(candidate);
-                out.write_node_facts(*facts);
+                out.write_node_identity_and_config(candidate);
+                out.write_node_runtime_info(*facts);
                 out.write_u8(u8::from(*replaces));
             }
             Self::Clock => out.write_u8(14),
@@ -71,8 +71,8 @@ impl Request {
             }
             Self::Renew { candidate, facts, meta_replica, is_corrupt } => {
                 out.write_u8(if *is_corrupt { 18 } else { 13 });
-                out.write_candidate(candidate);
-                out.write_node_facts(*facts);
+                out.write_node_identity_and_config(candidate);
+                out.write_node_runtime_info(*facts);
                 out.write_u64(*meta_replica);
             }
             Self::Command(bytes) => {
@@ -88,12 +88,12 @@ impl Request {
             Self::Delete { shard, deletion } => {
                 out.write_u8(7);
                 out.write_u64(u64::from(shard.0));
-                out.write_deletion(deletion);
+                out.write_series_deletion(deletion);
             }
             Self::BeginReplacement { shard, replacement } => {
                 out.write_u8(22);
                 out.write_u64(u64::from(shard.0));
-                out.write_replacement(replacement);
+                out.write_sample_replacement(replacement);
             }
             Self::EndReplacement { shard, id } => {
                 out.write_u8(23);
@@ -182,7 +182,7 @@ impl Request {
 
         let mut read_request = || {
             let request = match input.read_u8()? {
-                1 => Self::Hello(input.read_hello()?),
+                1 => Self::Hello(input.read_peer_hello_message()?),
                 2 => {
                     let cluster_id = input.read_u64()?;
                     let initiator = NodeId(input.read_u64()?);
@@ -193,19 +193,19 @@ impl Request {
                     })
                 }
                 3 if version == 1 => Self::Join {
-                    candidate: input.read_candidate()?,
+                    candidate: input.read_node_identity_and_config()?,
                     facts: NodeFacts::default(),
                     replaces: false,
                 },
                 3 => Self::Join {
-                    candidate: input.read_candidate()?,
-                    facts: input.read_node_facts()?,
+                    candidate: input.read_node_identity_and_config()?,
+                    facts: input.read_node_runtime_info()?,
                     replaces: input.read_u8()? != 0,
                 },
                 4 => Self::Command(input.read_bytes()?.to_vec()),
                 5 => Self::Status,
                 6 => Self::TransferLeader { shard: input.read_shard_id()?, to: NodeId(input.read_u64()?) },
-                7 => Self::Delete { shard: input.read_shard_id()?, deletion: input.read_deletion()? },
+                7 => Self::Delete { shard: input.read_shard_id()?, deletion: input.read_series_deletion()? },
                 8 => {
                     let mut groups = Vec::new();
                     for _ in 0..input.read_u64()? {
@@ -251,7 +251,7 @@ impl Request {
                 21 => Self::Recovery(input.read_recovery_request()?),
                 22 => Self::BeginReplacement {
                     shard: input.read_shard_id()?,
-                    replacement: input.read_replacement()?,
+                    replacement: input.read_sample_replacement()?,
                 },
                 23 => Self::EndReplacement { shard: input.read_shard_id()?, id: input.read_u64()? },
                 16 => {
@@ -266,8 +266,8 @@ impl Request {
                 }
                 12 => Self::PeerRecord(input.read_u64_list()?),
                 kind @ (13 | 18) => Self::Renew {
-                    candidate: input.read_candidate()?,
-                    facts: input.read_node_facts()?,
+                    candidate: input.read_node_identity_and_config()?,
+                    facts: input.read_node_runtime_info()?,
                     meta_replica: input.read_u64()?,
                     is_corrupt: kind == 18,
                 },

@@ -36,13 +36,13 @@ impl Response {
         match self {
             Self::Hello(hello) => {
                 out.write_u8(1);
-                out.write_hello(hello);
+                out.write_peer_hello_message(hello);
             }
             Self::Done => out.write_u8(2),
             Self::Logs(logs) => {
                 out.write_u8(17);
                 out.write_u64(logs.len() as u64);
-                logs.iter().for_each(|log| out.write_replica_log(log));
+                logs.iter().for_each(|log| out.write_replica_log_state(log));
             }
             Self::Rejected(reason) => {
                 out.write_u8(3);
@@ -128,7 +128,7 @@ impl Response {
         }
 
         let response = match input.read_u8()? {
-            1 => Self::Hello(input.read_hello()?),
+            1 => Self::Hello(input.read_peer_hello_message()?),
             2 => Self::Done,
             3 => Self::Rejected(input.read_string()?),
             4 => Self::Joined {
@@ -169,9 +169,9 @@ impl Response {
                 }
                 Self::Digests(digests)
             }
-            17 => {
-                Self::Logs((0..input.read_u64()?).map(|_| input.read_replica_log()).collect::<Option<_>>()?)
-            }
+            17 => Self::Logs(
+                (0..input.read_u64()?).map(|_| input.read_replica_log_state()).collect::<Option<_>>()?,
+            ),
             11 => Self::Removed(input.read_string()?),
             12 => Self::PeerRecord(input.read_peer_record()?),
             _ => return None,

@@ -9,19 +9,22 @@ use crate::codec::{Reader, Writer};
 use crate::context::transfers::IncomingSnapshot;
 
 const VERSION: u8 = 1;
-/// The flag of a failed replica. Status rows that describe no replica (reachable nodes, poor
-/// connectivity) set it too, so that older binaries, which do not know such rows, ignore them.
+/// The flag of a failed replica in an encoded node status. Rows of that message that describe no
+/// replica (reachable nodes, poor connectivity) set it too, so that older binaries, which do not
+/// know such rows, ignore them.
 const FAILED: u8 = 1 << 2;
 const REACHABLE_NODE: u8 = 1 << 6 | FAILED;
 const POORLY_CONNECTED: u8 = 1 << 7 | FAILED;
-/// The flags that mark a status row as the progress of an incoming snapshot. Its three numbers are
-/// the shard, the bytes received and the total bytes. The next row holds the remaining seconds.
+/// The flags that mark a row of an encoded node status as the progress of an incoming snapshot. The
+/// row's three fields are the shard, the bytes received and the total bytes. The next row holds the
+/// remaining seconds.
 const SNAPSHOT_PROGRESS: u8 = 1 << 6 | 1 << 7 | FAILED;
 const SNAPSHOT_SECONDS_LEFT: u8 = SNAPSHOT_PROGRESS | 1;
-/// The flags that mark a status row as the node's disk space. Its three numbers are 0, the total
-/// bytes and the free bytes.
+/// The flags that mark a row of an encoded node status as disk space. The row's three fields are 0,
+/// the total bytes and the free bytes.
 const DISK: u8 = SNAPSHOT_PROGRESS | 2;
-/// The flags that mark a status row as a corrupt replica. Its three numbers are 0, the shard and 0.
+/// The flags that mark a row of an encoded node status as a corrupt replica. The row's three fields
+/// are 0, the shard and 0.
 const CORRUPT: u8 = SNAPSHOT_PROGRESS | 3;
 
 /// The size and free space of a data directory's file system, in bytes.

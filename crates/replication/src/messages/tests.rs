@@ -5,14 +5,14 @@ use model::MatchOp;
 use super::*;
 use crate::codec::Writer;
 
-fn test_candidate() -> Candidate {
+fn example_joining_node() -> Candidate {
     let node_config = BTreeMap::from([("retention".into(), "15d".into())]);
     Candidate { node: NodeId(9), name: "a".into(), zone: "z".into(), address: "h:1".into(), node_config }
 }
 
-fn test_hello() -> Hello {
+fn example_hello_message() -> Hello {
     Hello {
-        from: test_candidate(),
+        from: example_joining_node(),
         phase: Phase::Bootstrapping { cluster_id: 5 },
         expected_nodes: 3,
         view: vec![NodeId(9), NodeId(10)],
@@ -22,28 +22,28 @@ fn test_hello() -> Hello {
 
 #[test]
 fn messages_round_trip_and_truncated_ones_are_rejected() {
-    let member = test_candidate().into_member(1);
+    let member = example_joining_node().into_member(1);
     let members = BTreeMap::from([(NodeId(9), member)]);
     let requests = [
-        Request::Hello(test_hello()),
+        Request::Hello(example_hello_message()),
         Request::Bootstrap(BootstrapAgreement {
             cluster_id: 5,
             initiator: NodeId(9),
             founders: members.clone(),
         }),
-        Request::Join { candidate: test_candidate(), facts: NodeFacts::default(), replaces: true },
+        Request::Join { candidate: example_joining_node(), facts: NodeFacts::default(), replaces: true },
         Request::Clock,
         Request::Incarnation,
         Request::Loads,
         Request::PeerRecord(vec![300, 1]),
         Request::Renew {
-            candidate: test_candidate(),
+            candidate: example_joining_node(),
             facts: NodeFacts { age: 300, incarnation: u64::MAX, certificate_until: -1 },
             meta_replica: 2,
             is_corrupt: false,
         },
         Request::Renew {
-            candidate: test_candidate(),
+            candidate: example_joining_node(),
             facts: NodeFacts::default(),
             meta_replica: 2,
             is_corrupt: true,
@@ -101,7 +101,7 @@ fn messages_round_trip_and_truncated_ones_are_rejected() {
     }
 
     let responses = [
-        Response::Hello(test_hello()),
+        Response::Hello(example_hello_message()),
         Response::Done,
         Response::Rejected("no".into()),
         Response::Removed("gone".into()),
@@ -168,9 +168,9 @@ fn version_1_messages_are_decoded_and_encoded_unchanged() {
 
     // The join request has changed since version 1, but its old form is still decoded.
     let mut join = Writer(vec![1, 3]);
-    join.write_candidate(&test_candidate());
+    join.write_node_identity_and_config(&example_joining_node());
     let expected =
-        Request::Join { candidate: test_candidate(), facts: NodeFacts::default(), replaces: false };
+        Request::Join { candidate: example_joining_node(), facts: NodeFacts::default(), replaces: false };
     assert_eq!(Request::decode(&join.0), Ok(expected));
 
     // Newer messages carry version 2, so that a version 1 node rejects them.

@@ -9,8 +9,8 @@ use topology::moves::ReplicaChange;
 use topology::replicas::{Site, place_missing_replicas};
 
 use super::{
-    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, drained_key, encode_placed_replica,
-    lost_key, member_key, removed_key, replica_key,
+    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, drained_node_key, encode_replica_placement,
+    lost_node_key, member_key, removed_node_key, replica_key,
 };
 use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::meta::settings::{ClusterSettings, KEYS};
@@ -31,7 +31,7 @@ pub(crate) struct BootstrapSpec<'a> {
 /// Builds the command that bootstraps a cluster. It applies only once, because it expects that no
 /// cluster exists.
 pub(crate) fn bootstrap_cluster(spec: &BootstrapSpec<'_>) -> Command {
-    let map = ShardMap::new_initial(spec.shards);
+    let map = ShardMap::new_with_equal_key_ranges(spec.shards);
     let mut writes = Vec::new();
     let mut put = |key: Vec<u8>, value: Vec<u8>| writes.push(MetaWrite::Put { key, value });
     put(CLUSTER.to_vec(), format!("{:016x} {}", spec.cluster_id, spec.name).into_bytes());
@@ -47,7 +47,7 @@ pub(crate) fn bootstrap_cluster(spec: &BootstrapSpec<'_>) -> Command {
     for (shard, node) in place_missing_replicas(&sites, &no_replicas, spec.settings.replication_factor()) {
         put(
             replica_key(shard, ReplicaId(next_replica)),
-            encode_placed_replica(PlacedReplica { node, is_initial: true, leaving: false }),
+            encode_replica_placement(PlacedReplica { node, is_initial: true, leaving: false }),
         );
         next_replica += 1;
     }
@@ -70,7 +70,7 @@ pub(crate) fn add_member(cluster: &Cluster, candidate: &Candidate, facts: NodeFa
         conditions: vec![
             (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec())),
             (member_key(candidate.node), None),
-            (removed_key(candidate.node), None),
+            (removed_node_key(candidate.node), None),
         ],
         writes: vec![
             MetaWrite::Put { key: member_key(candidate.node), value: member.encode() },
@@ -78,16 +78,16 @@ pub(crate) fn add_member(cluster: &Cluster, candidate: &Candidate, facts: NodeFa
         ],
     };
 
-    let is_third = member.is_storage_node() && cluster.placement_sites().len() == 2;
+    let is_third = member.is_storage_node() && cluster.nodes_eligible_for_replicas().len() == 2;
     if is_third
         && cluster.settings.replication_factor() == 1
-        && member.allows_replication()
-        && cluster.storage_members().all(|(_, member)| member.allows_replication())
+        && member.allows_raising_replication_factor()
+        && cluster.storage_members().all(|(_, member)| member.allows_raising_replication_factor())
     {
         let mut settings = cluster.settings.clone();
         settings.version += 1;
         settings.values.insert("replication-factor".to_owned(), "3".to_owned());
-        let raise = set_settings(&cluster.settings, &settings);
+        let raise = replace_cluster_settings(&cluster.settings, &settings);
         command.conditions.extend(raise.conditions);
         command.writes.extend(raise.writes);
     }
@@ -99,7 +99,7 @@ pub(crate) fn add_member(cluster: &Cluster, candidate: &Candidate, facts: NodeFa
 /// shards that other nodes have too. All get new ids, so the acknowledgements and votes of the old
 /// replicas no longer count. `from` and `to` may be the same node. Returns `None` if `from` is not
 /// a member.
-pub(crate) fn take_over_replicas(
+pub(crate) fn reassign_replicas_to_node(
     cluster: &Cluster,
     from: NodeId,
     to: &Candidate,
@@ -114,13 +114,13 @@ pub(crate) fn take_over_replicas(
         (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec())),
         (member_key(from), Some(old.encode())),
     ];
-    let mut writes = vec![MetaWrite::Delete { key: lost_key(from) }];
+    let mut writes = vec![MetaWrite::Delete { key: lost_node_key(from) }];
     if to.node != from {
         expect.push((member_key(to.node), None));
-        expect.push((removed_key(to.node), None));
+        expect.push((removed_node_key(to.node), None));
         writes.push(MetaWrite::Delete { key: member_key(from) });
-        writes.push(MetaWrite::Delete { key: drained_key(from) });
-        writes.extend(tombstone_write(from, old));
+        writes.push(MetaWrite::Delete { key: drained_node_key(from) });
+        writes.extend(removed_node_tombstone_write(from, old));
     }
     writes.push(MetaWrite::Put { key: member_key(to.node), value: member.encode() });
 
@@ -130,14 +130,14 @@ pub(crate) fn take_over_replicas(
     {
         writes.push(MetaWrite::Delete { key: replica_key(shard, replica) });
         if placed.leaving {
-            // A leaving replica is not recreated, because its replacement already exists on another
-            // node.
+            // A replica that is being moved off its node is not recreated, because its replacement
+            // already exists on another node.
             continue;
         }
         let placed = PlacedReplica { node: to.node, is_initial: false, leaving: false };
         writes.push(MetaWrite::Put {
             key: replica_key(shard, ReplicaId(next_replica)),
-            value: encode_placed_replica(placed),
+            value: encode_replica_placement(placed),
         });
         next_replica += 1;
     }
@@ -149,16 +149,20 @@ pub(crate) fn take_over_replicas(
 /// Builds the command that replaces a replica with a new one on the same node, so that the
 /// acknowledgements and votes of the old one no longer count. Returns `None` if the replica is
 /// unknown or leaving.
-pub(crate) fn renew_replica(cluster: &Cluster, shard: ShardId, replica: ReplicaId) -> Option<Command> {
+pub(crate) fn recreate_replica_with_new_id(
+    cluster: &Cluster,
+    shard: ShardId,
+    replica: ReplicaId,
+) -> Option<Command> {
     let placed = *cluster.replicas.get(&shard)?.get(&replica).filter(|placed| !placed.leaving)?;
     let old_key = replica_key(shard, replica);
     let next_replica = cluster.next_replica;
     let new_record =
-        encode_placed_replica(PlacedReplica { node: placed.node, is_initial: false, leaving: false });
+        encode_replica_placement(PlacedReplica { node: placed.node, is_initial: false, leaving: false });
     Some(Command {
         conditions: vec![
-            expect_no_new_replicas(cluster),
-            (old_key.clone(), Some(encode_placed_replica(placed))),
+            no_new_replicas_precondition(cluster),
+            (old_key.clone(), Some(encode_replica_placement(placed))),
         ],
         writes: vec![
             MetaWrite::Delete { key: old_key },
@@ -170,16 +174,16 @@ pub(crate) fn renew_replica(cluster: &Cluster, shard: ShardId, replica: ReplicaI
 
 /// Returns the write that prevents a node from rejoining under its id. Stateless nodes get none:
 /// they have a new id at every start, so their tombstones would pile up.
-fn tombstone_write(node: NodeId, member: &Member) -> Option<MetaWrite> {
-    let put = || MetaWrite::Put { key: removed_key(node), value: member.name.clone().into_bytes() };
+fn removed_node_tombstone_write(node: NodeId, member: &Member) -> Option<MetaWrite> {
+    let put = || MetaWrite::Put { key: removed_node_key(node), value: member.name.clone().into_bytes() };
     member.is_storage_node().then(put)
 }
 
 /// Builds the command that marks `node` as lost, so that another node may replace it.
-pub(crate) fn mark_lost(node: NodeId, member: &Member) -> Command {
+pub(crate) fn mark_node_lost(node: NodeId, member: &Member) -> Command {
     Command {
         conditions: vec![(member_key(node), Some(member.encode()))],
-        writes: vec![MetaWrite::Put { key: lost_key(node), value: member.name.clone().into_bytes() }],
+        writes: vec![MetaWrite::Put { key: lost_node_key(node), value: member.name.clone().into_bytes() }],
     }
 }
 
@@ -199,7 +203,7 @@ pub(crate) fn update_member(cluster: &Cluster, candidate: &Candidate, facts: Nod
         writes: vec![MetaWrite::Put { key: member_key(candidate.node), value: new.encode() }],
     };
     if is_lost {
-        command.writes.push(MetaWrite::Delete { key: lost_key(candidate.node) });
+        command.writes.push(MetaWrite::Delete { key: lost_node_key(candidate.node) });
     }
 
     if !candidate.is_storage_node() {
@@ -225,12 +229,12 @@ pub(crate) fn update_member(cluster: &Cluster, candidate: &Candidate, facts: Nod
 
     let node_configs: Vec<_> =
         others.iter().map(|(_, member)| &member.node_config).chain([&new.node_config]).collect();
-    let requested = cluster.settings.changes_requested_by_majority(&node_configs, &changed_keys);
+    let requested = cluster.settings.setting_changes_requested_by_majority(&node_configs, &changed_keys);
     // A requested value that fails validation is not applied, and is reported as drift instead.
     if !requested.is_empty()
         && let Ok(settings) = cluster.settings.with_changes(&requested)
     {
-        let settings_update = set_settings(&cluster.settings, &settings);
+        let settings_update = replace_cluster_settings(&cluster.settings, &settings);
         command.conditions.extend(settings_update.conditions);
         command.writes.extend(settings_update.writes);
     }
@@ -247,25 +251,26 @@ pub(crate) fn add_replicas(cluster: &Cluster, missing: &[(ShardId, NodeId)]) -> 
     let mut writes = Vec::new();
     let mut next_replica = cluster.next_replica;
     for &(shard, node) in missing {
-        let value = encode_placed_replica(PlacedReplica { node, is_initial: false, leaving: false });
+        let value = encode_replica_placement(PlacedReplica { node, is_initial: false, leaving: false });
         writes.push(MetaWrite::Put { key: replica_key(shard, ReplicaId(next_replica)), value });
         next_replica += 1;
     }
     writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
 
     let mut expect =
-        vec![expect_no_new_replicas(cluster), (SETTINGS.to_vec(), Some(cluster.settings.encode()))];
+        vec![no_new_replicas_precondition(cluster), (SETTINGS.to_vec(), Some(cluster.settings.encode()))];
     let targets: BTreeSet<NodeId> = missing.iter().map(|(_, node)| *node).collect();
-    expect.extend(targets.into_iter().map(|node| (removed_key(node), None)));
+    expect.extend(targets.into_iter().map(|node| (removed_node_key(node), None)));
     Some(Command { conditions: expect, writes })
 }
 
 /// Builds the command that permanently removes a member that has no shard replicas.
 pub(crate) fn remove_member(node: NodeId, member: &Member) -> Command {
-    let deletes = [member_key(node), lost_key(node), drained_key(node)].map(|key| MetaWrite::Delete { key });
+    let deletes =
+        [member_key(node), lost_node_key(node), drained_node_key(node)].map(|key| MetaWrite::Delete { key });
     Command {
         conditions: vec![(member_key(node), Some(member.encode()))],
-        writes: deletes.into_iter().chain(tombstone_write(node, member)).collect(),
+        writes: deletes.into_iter().chain(removed_node_tombstone_write(node, member)).collect(),
     }
 }
 
@@ -273,14 +278,14 @@ pub(crate) fn remove_member(node: NodeId, member: &Member) -> Command {
 /// was placed meanwhile, because that replica could be on this node.
 pub(crate) fn remove_empty_member(cluster: &Cluster, node: NodeId, member: &Member) -> Command {
     let mut command = remove_member(node, member);
-    command.conditions.push(expect_no_new_replicas(cluster));
+    command.conditions.push(no_new_replicas_precondition(cluster));
     command
 }
 
 /// Builds the command that removes the `lost` nodes with their replicas, and recreates the `empty`
 /// shards on other nodes.
 pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[ShardId]) -> Command {
-    let mut expect = vec![expect_no_new_replicas(cluster)];
+    let mut expect = vec![no_new_replicas_precondition(cluster)];
     let mut writes = Vec::new();
     for (node, member) in cluster.members.iter().filter(|(node, _)| lost.contains(node)) {
         let removal = remove_member(*node, member);
@@ -295,12 +300,15 @@ pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[S
         }
         for (replica, placed) in replicas {
             let key = replica_key(*shard, *replica);
-            expect.push((key.clone(), Some(encode_placed_replica(*placed))));
+            expect.push((key.clone(), Some(encode_replica_placement(*placed))));
 
             // Clear the `leaving` mark of the surviving replicas, because one that was leaving may
             // now be the only one with data.
-            let value =
-                encode_placed_replica(PlacedReplica { node: placed.node, is_initial: false, leaving: false });
+            let value = encode_replica_placement(PlacedReplica {
+                node: placed.node,
+                is_initial: false,
+                leaving: false,
+            });
             writes.push(if is_dropped(placed) {
                 MetaWrite::Delete { key }
             } else {
@@ -313,7 +321,7 @@ pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[S
         cluster.storage_members().map(|(node, _)| node).filter(|node| !lost.contains(node)).collect();
     let mut next_replica = cluster.next_replica;
     for (shard, node) in empty.iter().zip(survivors.into_iter().cycle()) {
-        let value = encode_placed_replica(PlacedReplica { node, is_initial: true, leaving: false });
+        let value = encode_replica_placement(PlacedReplica { node, is_initial: true, leaving: false });
         writes.push(MetaWrite::Put { key: replica_key(*shard, ReplicaId(next_replica)), value });
         next_replica += 1;
     }
@@ -322,7 +330,7 @@ pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[S
 }
 
 /// Returns the command precondition that no replica id was issued since `cluster` was read.
-fn expect_no_new_replicas(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
+fn no_new_replicas_precondition(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
     (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec()))
 }
 
@@ -333,7 +341,7 @@ fn expect_no_new_replicas(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
 /// Use it only for shards that have had a leader, because it forgets which replicas were the
 /// initial ones.
 pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]) -> Option<Command> {
-    let mut expect = vec![expect_no_new_replicas(cluster)];
+    let mut expect = vec![no_new_replicas_precondition(cluster)];
     let mut writes = Vec::new();
     let shards: BTreeSet<ShardId> = changes.iter().map(|change| change.shard).collect();
     for shard in shards {
@@ -341,16 +349,17 @@ pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]
             let is_requested = |endpoint: fn(&ReplicaChange) -> Option<NodeId>| {
                 changes.iter().any(|change| change.shard == shard && endpoint(change) == Some(placed.node))
             };
-            // A move back to the node of a leaving replica cancels its removal. That is possible
-            // because its node keeps the log until the record is deleted.
+            // Moving a shard back to the node that it is leaving cancels the removal of that
+            // replica. That is possible because the node keeps the Raft log until the replica's
+            // record is deleted.
             let leaving =
                 is_requested(|change| change.from) || placed.leaving && !is_requested(|change| change.to);
 
             let updated = PlacedReplica { is_initial: false, leaving, ..*placed };
             let key = replica_key(shard, *replica);
-            expect.push((key.clone(), Some(encode_placed_replica(*placed))));
+            expect.push((key.clone(), Some(encode_replica_placement(*placed))));
             if updated != *placed {
-                writes.push(MetaWrite::Put { key, value: encode_placed_replica(updated) });
+                writes.push(MetaWrite::Put { key, value: encode_replica_placement(updated) });
             }
         }
     }
@@ -369,7 +378,7 @@ pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]
         if cluster.replicas[shard].values().any(|placed| placed.node == *to) {
             continue;
         }
-        let value = encode_placed_replica(PlacedReplica { node: *to, is_initial: false, leaving: false });
+        let value = encode_replica_placement(PlacedReplica { node: *to, is_initial: false, leaving: false });
         writes.push(MetaWrite::Put { key: replica_key(*shard, ReplicaId(next_replica)), value });
         next_replica += 1;
     }
@@ -383,14 +392,14 @@ pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]
 pub(crate) fn delete_replica_record(shard: ShardId, replica: ReplicaId, placed: PlacedReplica) -> Command {
     let key = replica_key(shard, replica);
     Command {
-        conditions: vec![(key.clone(), Some(encode_placed_replica(placed)))],
+        conditions: vec![(key.clone(), Some(encode_replica_placement(placed)))],
         writes: vec![MetaWrite::Delete { key }],
     }
 }
 
 /// Builds the command that marks a member as drained, or clears that mark.
-pub(crate) fn set_drained(node: NodeId, member: &Member, drained: bool) -> Command {
-    let key = drained_key(node);
+pub(crate) fn set_member_drained(node: NodeId, member: &Member, drained: bool) -> Command {
+    let key = drained_node_key(node);
     Command {
         conditions: vec![(member_key(node), Some(member.encode()))],
         writes: vec![if drained {
@@ -403,7 +412,7 @@ pub(crate) fn set_drained(node: NodeId, member: &Member, drained: bool) -> Comma
 
 /// Returns the writes that turn the state into that of a single-node cluster, with one replica of
 /// each shard and no record of former members.
-pub(crate) fn single_node_cluster_writes(
+pub(crate) fn meta_writes_to_become_single_node(
     cluster: &Cluster,
     cluster_id: u64,
     node: NodeId,
@@ -412,9 +421,9 @@ pub(crate) fn single_node_cluster_writes(
     next_replica: u64,
 ) -> Vec<MetaWrite> {
     let mut obsolete_keys: Vec<Vec<u8>> = cluster.members.keys().map(|node| member_key(*node)).collect();
-    obsolete_keys.extend(cluster.removed.keys().map(|node| removed_key(*node)));
-    obsolete_keys.extend(cluster.lost.iter().map(|node| lost_key(*node)));
-    obsolete_keys.extend(cluster.drained.iter().map(|node| drained_key(*node)));
+    obsolete_keys.extend(cluster.removed.keys().map(|node| removed_node_key(*node)));
+    obsolete_keys.extend(cluster.lost.iter().map(|node| lost_node_key(*node)));
+    obsolete_keys.extend(cluster.drained.iter().map(|node| drained_node_key(*node)));
     for (shard, shard_replicas) in &cluster.replicas {
         obsolete_keys.extend(shard_replicas.keys().map(|replica| replica_key(*shard, *replica)));
     }
@@ -426,7 +435,7 @@ pub(crate) fn single_node_cluster_writes(
     for (shard, replica) in replicas {
         put(
             replica_key(*shard, *replica),
-            encode_placed_replica(PlacedReplica { node, is_initial: true, leaving: false }),
+            encode_replica_placement(PlacedReplica { node, is_initial: true, leaving: false }),
         );
     }
     put(NEXT_REPLICA.to_vec(), next_replica.to_le_bytes().to_vec());
@@ -439,7 +448,7 @@ pub(crate) fn single_node_cluster_writes(
 }
 
 /// Builds the command that replaces the settings `old` with `new`.
-pub(crate) fn set_settings(old: &ClusterSettings, new: &ClusterSettings) -> Command {
+pub(crate) fn replace_cluster_settings(old: &ClusterSettings, new: &ClusterSettings) -> Command {
     Command {
         conditions: vec![(SETTINGS.to_vec(), Some(old.encode()))],
         writes: vec![MetaWrite::Put { key: SETTINGS.to_vec(), value: new.encode() }],

@@ -14,10 +14,10 @@ use crate::config::DATA_FORMAT;
 /// The runtime information that a node publishes in addition to its flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeFacts {
-    /// The age counter of the node's data directory at the time of publication. A directory with a
-    /// lower age is stale. 0 = not published yet.
+    /// The age counter of the node's data directory at the time of publication. It grows over time,
+    /// so a directory with a lower age is a stale copy. 0 = not published yet.
     pub age: u64,
-    /// The unique id of the process run that published these facts.
+    /// The unique id of the run of the node's process that published this information.
     pub incarnation: u64,
     /// The expiry of the node's peer certificate, in Unix seconds. 0 = no certificate.
     pub certificate_until: i64,
@@ -43,7 +43,7 @@ const RETENTION_RULES_KEY: &str = "retention-rules";
 
 /// Returns the entry that publishes retention rules in a node's configuration, or `None` without
 /// rules.
-pub(crate) fn retention_rules_entry(rules: &SelectorTable) -> Option<(String, String)> {
+pub(crate) fn retention_rules_fingerprint_setting(rules: &SelectorTable) -> Option<(String, String)> {
     (!rules.0.is_empty()).then(|| (RETENTION_RULES_KEY.to_owned(), format!("{:016x}", rules.fingerprint())))
 }
 
@@ -106,12 +106,12 @@ impl Member {
     /// `rules`.
     pub(crate) fn has_retention_rules(&self, rules: &SelectorTable) -> bool {
         self.node_config.get(RETENTION_RULES_KEY).cloned()
-            == retention_rules_entry(rules).map(|(_, fingerprint)| fingerprint)
+            == retention_rules_fingerprint_setting(rules).map(|(_, fingerprint)| fingerprint)
     }
 
     /// Whether the node's flags allow raising the replication factor. False for versions that do
     /// not publish this.
-    pub(crate) fn allows_replication(&self) -> bool {
+    pub(crate) fn allows_raising_replication_factor(&self) -> bool {
         self.node_config.contains_key(ALLOWS_REPLICATION_KEY)
     }
 

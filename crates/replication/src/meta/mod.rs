@@ -39,9 +39,10 @@ pub mod settings;
 pub(crate) mod tests;
 
 pub(crate) use commands::{
-    BootstrapSpec, add_member, add_replicas, bootstrap_cluster, delete_replica_record, mark_lost,
-    remove_empty_member, remove_lost_members, remove_member, renew_replica, set_drained, set_settings,
-    single_node_cluster_writes, start_replica_changes, take_over_replicas, update_member,
+    BootstrapSpec, add_member, add_replicas, bootstrap_cluster, delete_replica_record, mark_node_lost,
+    meta_writes_to_become_single_node, reassign_replicas_to_node, recreate_replica_with_new_id,
+    remove_empty_member, remove_lost_members, remove_member, replace_cluster_settings, set_member_drained,
+    start_replica_changes, update_member,
 };
 
 pub(crate) const CLUSTER: &[u8] = b"cluster";
@@ -101,7 +102,7 @@ impl Cluster {
     }
 
     /// Returns the nodes that may receive replicas: the storage members that are not drained.
-    pub(crate) fn placement_sites(&self) -> Vec<Site> {
+    pub(crate) fn nodes_eligible_for_replicas(&self) -> Vec<Site> {
         let sites = self.storage_members().filter(|(node, _)| !self.drained.contains(node));
         sites.map(|(node, member)| Site { node, zone: member.zone.clone() }).collect()
     }
@@ -168,7 +169,7 @@ impl Cluster {
     ) -> Result<ClusterSettings, SettingError> {
         let new = self.settings.with_changes(changes)?;
         let factor = new.replication_factor();
-        let members = self.placement_sites().len();
+        let members = self.nodes_eligible_for_replicas().len();
         if factor != self.settings.replication_factor() && factor > members {
             return Err(SettingError::TooFewNodes { factor, members });
         }
@@ -187,15 +188,15 @@ fn member_key(node: NodeId) -> Vec<u8> {
     format!("member/{:016x}", node.0).into_bytes()
 }
 
-fn removed_key(node: NodeId) -> Vec<u8> {
+fn removed_node_key(node: NodeId) -> Vec<u8> {
     format!("removed/{:016x}", node.0).into_bytes()
 }
 
-fn lost_key(node: NodeId) -> Vec<u8> {
+fn lost_node_key(node: NodeId) -> Vec<u8> {
     format!("lost/{:016x}", node.0).into_bytes()
 }
 
-fn drained_key(node: NodeId) -> Vec<u8> {
+fn drained_node_key(node: NodeId) -> Vec<u8> {
     format!("drained/{:016x}", node.0).into_bytes()
 }
 
@@ -214,7 +215,7 @@ fn decode_replica_key(key: &[u8]) -> Option<(ShardId, ReplicaId)> {
     Some((ShardId(u32::from_str_radix(shard, 16).ok()?), ReplicaId(u64::from_str_radix(replica, 16).ok()?)))
 }
 
-fn encode_placed_replica(placed: PlacedReplica) -> Vec<u8> {
+fn encode_replica_placement(placed: PlacedReplica) -> Vec<u8> {
     let mut bytes = placed.node.0.to_le_bytes().to_vec();
     bytes.push(u8::from(placed.is_initial));
     // A leaving replica gets an extra byte. Versions without replica moves fail to decode it,
@@ -223,7 +224,7 @@ fn encode_placed_replica(placed: PlacedReplica) -> Vec<u8> {
     bytes
 }
 
-fn decode_placed_replica(bytes: &[u8]) -> Option<PlacedReplica> {
+fn decode_replica_placement(bytes: &[u8]) -> Option<PlacedReplica> {
     let (node, rest) = bytes.split_first_chunk()?;
     let (is_initial, leaving) = match rest {
         [is_initial] => (*is_initial != 0, false),
@@ -236,16 +237,16 @@ fn decode_placed_replica(bytes: &[u8]) -> Option<PlacedReplica> {
 /// Returns a counter of the changes to the cluster state; equal counts mean an equal state. Ignores
 /// the coordination store, which writes to the same table all the time.
 pub(crate) fn cluster_state_change_count(table: &MetaTable) -> u64 {
-    CLUSTER_STATE_PREFIXES.iter().map(|prefix| table.change_count(prefix)).sum()
+    CLUSTER_STATE_PREFIXES.iter().map(|prefix| table.change_count_for_key_prefix(prefix)).sum()
 }
 
 /// Reads the cluster state. Returns `None` if no cluster was bootstrapped.
-pub(crate) fn read_cluster(table: &MetaTable) -> Result<Option<Cluster>, ReplicationError> {
-    read_cluster_with_commands(table, [])
+pub(crate) fn read_cluster_state(table: &MetaTable) -> Result<Option<Cluster>, ReplicationError> {
+    preview_cluster_state_after_commands(table, [])
 }
 
 /// Returns the cluster state as it will be once `commands` are applied.
-pub(crate) fn read_cluster_with_commands(
+pub(crate) fn preview_cluster_state_after_commands(
     table: &MetaTable,
     commands: impl IntoIterator<Item = Command>,
 ) -> Result<Option<Cluster>, ReplicationError> {
@@ -266,10 +267,10 @@ pub(crate) fn read_cluster_with_commands(
         }
     }
 
-    parse_cluster(&pairs)
+    parse_cluster_state(&pairs)
 }
 
-fn parse_cluster(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Cluster>, ReplicationError> {
+fn parse_cluster_state(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Cluster>, ReplicationError> {
     let scan = |prefix: &'static str| {
         let from = pairs.range(prefix.as_bytes().to_vec()..);
         from.take_while(move |(key, _)| key.starts_with(prefix.as_bytes()))
@@ -305,7 +306,7 @@ fn parse_cluster(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Cluster>, 
     let mut replicas: BTreeMap<ShardId, BTreeMap<ReplicaId, PlacedReplica>> = BTreeMap::new();
     for (key, value) in scan("replica/") {
         let (shard, replica) = decode_replica_key(key).ok_or_else(|| corrupt_record(key))?;
-        let placed = decode_placed_replica(value).ok_or_else(|| corrupt_record(key))?;
+        let placed = decode_replica_placement(value).ok_or_else(|| corrupt_record(key))?;
         replicas.entry(shard).or_default().insert(replica, placed);
     }
 

@@ -8,13 +8,13 @@ use storage::MetaWrite;
 use super::members::Member;
 use super::settings::RestoreMode;
 use super::{
-    Cluster, PlacedReplica, SETTINGS, encode_placed_replica, member_key, replica_key,
-    single_node_cluster_writes,
+    Cluster, PlacedReplica, SETTINGS, encode_replica_placement, member_key,
+    meta_writes_to_become_single_node, replica_key,
 };
 
-/// Returns the meta state key for the id under which a cluster owns its backups, if it was restored
-/// in several parts, one per node. The value is empty until the first backup. The cluster id cannot
-/// be used: it is derived from the backup, so all such restores of one backup share it.
+/// Returns the meta group key that stores the id with which a cluster marks its backups, if the
+/// cluster was restored onto several nodes. The value is empty until the first backup. The cluster
+/// id cannot be used: it is derived from the backup, so all such restores of one backup share it.
 pub(crate) fn backup_owner_key(cluster_id: u64) -> Vec<u8> {
     format!("backup-owner/{cluster_id:016x}").into_bytes()
 }
@@ -32,10 +32,16 @@ pub(crate) struct RestoredCluster {
 
 impl RestoredCluster {
     /// Returns the writes that turn the meta state of `original` into that of this cluster.
-    pub(crate) fn meta_writes(&self, original: &Cluster) -> Vec<MetaWrite> {
+    pub(crate) fn restored_cluster_metadata_writes(&self, original: &Cluster) -> Vec<MetaWrite> {
         let (node, member) = &self.members[0];
-        let mut writes =
-            single_node_cluster_writes(original, self.id, *node, member, &BTreeMap::new(), self.next_replica);
+        let mut writes = meta_writes_to_become_single_node(
+            original,
+            self.id,
+            *node,
+            member,
+            &BTreeMap::new(),
+            self.next_replica,
+        );
         let mut put = |key, value| writes.push(MetaWrite::Put { key, value });
 
         if self.members.len() > 1 {
@@ -47,7 +53,7 @@ impl RestoredCluster {
         for (shard, (replica, node)) in &self.replicas {
             put(
                 replica_key(*shard, *replica),
-                encode_placed_replica(PlacedReplica { node: *node, is_initial: true, leaving: false }),
+                encode_replica_placement(PlacedReplica { node: *node, is_initial: true, leaving: false }),
             );
         }
 

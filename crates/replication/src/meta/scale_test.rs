@@ -17,7 +17,7 @@ use topology::replicas::Site;
 use super::members::{Member, NodeFacts};
 use super::settings::ClusterSettings;
 use super::*;
-use crate::raft::command::{Command, apply_command};
+use crate::raft::command::{Command, apply_meta_group_command};
 
 const TARGETS: u32 = 1_000_000;
 const SERIES_PER_TARGET: u64 = 1_000;
@@ -41,7 +41,7 @@ fn test_members(count: u64) -> BTreeMap<NodeId, Member> {
     (1..=count).map(|n| (NodeId(n.wrapping_mul(0x9e37_79b9_7f4a_7c15)), member(n))).collect()
 }
 
-fn layout_of_cluster(cluster: &Cluster) -> Layout {
+fn build_replica_layout(cluster: &Cluster) -> Layout {
     let nodes = cluster
         .storage_members()
         .map(|(node, member)| (node, (Site { node, zone: member.zone.clone() }, NodeCapacity::Open)));
@@ -85,7 +85,7 @@ fn assign_targets_to_shards(cluster: &Cluster) -> (Vec<ShardId>, Vec<u64>) {
     (shards.collect(), buckets)
 }
 
-fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
+fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let clock = SystemClock::new();
     let measure = |work: &mut dyn FnMut()| -> Duration {
         let start = clock.monotonic_time();
@@ -104,7 +104,10 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let mut index = 0;
     let mut apply_command = |command: &Command| {
         index += 1;
-        assert!(apply_command(store.meta_table(), LogIndex(index), &command.encode(), b"mark").unwrap());
+        assert!(
+            apply_meta_group_command(store.meta_table(), LogIndex(index), &command.encode(), b"mark")
+                .unwrap()
+        );
     };
 
     let values = BTreeMap::from([("replication-factor".to_owned(), "3".to_owned())]);
@@ -120,7 +123,7 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let bootstrap = bootstrap_cluster(&spec);
     apply_command(&bootstrap);
 
-    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+    let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     let state_bytes: usize = store
         .meta_table()
         .scan_by_prefix(b"")
@@ -131,10 +134,10 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let mut rows = vec![("meta state", format_kib(state_bytes))];
     rows.push((
         "a node reads it after a change",
-        format_ms(measure(&mut || drop(read_cluster(store.meta_table()).unwrap()))),
+        format_ms(measure(&mut || drop(read_cluster_state(store.meta_table()).unwrap()))),
     ));
 
-    let balanced = layout_of_cluster(&cluster);
+    let balanced = build_replica_layout(&cluster);
     let replica_imbalance = |layout: &Layout| max_percent_of_mean(layout.node_loads().into_values());
     rows.push(("most replicas on a node, of the mean", format!("{} %", replica_imbalance(&balanced))));
     assert!(replica_imbalance(&balanced) <= 110);
@@ -148,7 +151,10 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
         "one more node: first moves are found in",
         format_ms(measure(&mut || started = joined.clone().start_replica_changes(true))),
     ));
-    rows.push(("… all of them in", format_ms(measure(&mut || planned = joined.clone().plan_all_changes()))));
+    rows.push((
+        "… all of them in",
+        format_ms(measure(&mut || planned = joined.clone().plan_all_replica_changes())),
+    ));
     let share = planned.len() as f64 / f64::from(size.shards * 3) * size.nodes as f64;
     rows.push(("… replicas that move, in shares of 1/N", format!("{share:.2}")));
     assert!(!started.is_empty() && share <= 1.2, "{share} shares move");
@@ -195,7 +201,9 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let mut owners = Vec::new();
     rows.push((
         "targets are divided in",
-        format_ms(measure(&mut || owners = topology::buckets::assign_buckets(&[], &nodes, &buckets))),
+        format_ms(measure(&mut || {
+            owners = topology::buckets::assign_target_buckets_to_nodes(&[], &nodes, &buckets)
+        })),
     ));
     let mut scraped: BTreeMap<NodeId, f64> = nodes.iter().map(|node| (*node, 0.0)).collect();
     owners.iter().zip(&buckets).for_each(|(owner, load)| *scraped.get_mut(owner).unwrap() += *load as f64);
@@ -237,7 +245,7 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
 #[test]
 fn large_cluster_costs_are_bounded() {
     let sizes = [ClusterSize { nodes: 30, shards: 300 }, ClusterSize { nodes: 300, shards: 3000 }];
-    let tables = sizes.each_ref().map(compute_cost_table);
+    let tables = sizes.each_ref().map(measure_cluster_costs);
     println!(
         "| | {} |",
         sizes.map(|size| format!("{} nodes, {} shards", size.nodes, size.shards)).join(" | ")

@@ -272,7 +272,7 @@ impl ClusterSettings {
     /// `node_configs` has changed `changed_keys`. Its new value takes effect once more than half of
     /// the members request it, so that an unreachable member blocks nothing. Other settings stay as
     /// they are.
-    pub(crate) fn changes_requested_by_majority(
+    pub(crate) fn setting_changes_requested_by_majority(
         &self,
         node_configs: &[&BTreeMap<String, String>],
         changed_keys: &[String],
@@ -404,7 +404,7 @@ mod tests {
         let mut cluster = Cluster {
             id: 7,
             name: "eu".into(),
-            map: topology::ShardMap::new_initial(1),
+            map: topology::ShardMap::new_with_equal_key_ranges(1),
             members: (1..=3).map(member).collect(),
             removed: BTreeMap::new(),
             lost: BTreeSet::new(),
@@ -460,22 +460,22 @@ mod tests {
         let settings = initial_settings();
         let month = [("retention".to_owned(), "30d".to_owned())];
 
-        assert_eq!(settings.changes_requested_by_majority(&[&new], &changed), month);
-        assert_eq!(settings.changes_requested_by_majority(&[&old, &unset, &new], &changed), []);
+        assert_eq!(settings.setting_changes_requested_by_majority(&[&new], &changed), month);
+        assert_eq!(settings.setting_changes_requested_by_majority(&[&old, &unset, &new], &changed), []);
         assert_eq!(
-            settings.changes_requested_by_majority(&[&old, &new, &new], &changed),
+            settings.setting_changes_requested_by_majority(&[&old, &new, &new], &changed),
             month,
             "one node is unreachable"
         );
-        assert_eq!(settings.changes_requested_by_majority(&[&old, &new], &changed), []);
-        assert_eq!(settings.changes_requested_by_majority(&[&new, &new], &[]), []);
+        assert_eq!(settings.setting_changes_requested_by_majority(&[&old, &new], &changed), []);
+        assert_eq!(settings.setting_changes_requested_by_majority(&[&new, &new], &[]), []);
         assert_eq!(
-            settings.changes_requested_by_majority(&[&old, &old], &changed),
+            settings.setting_changes_requested_by_majority(&[&old, &old], &changed),
             [],
             "the value is already set"
         );
         assert_eq!(
-            settings.changes_requested_by_majority(&[&new, &new, &unset], &changed),
+            settings.setting_changes_requested_by_majority(&[&new, &new, &unset], &changed),
             [],
             "an unset flag requests nothing"
         );

@@ -1,4 +1,5 @@
-//! Tests of meta state commands, applied to a table as the group would apply them. No network or nodes.
+//! Tests of the commands that change the cluster metadata, applied to a table as the meta Raft
+//! group would apply them, without network or nodes.
 
 use model::LogIndex;
 
@@ -6,9 +7,9 @@ use topology::moves::ReplicaChange;
 
 use super::members::{Candidate, NodeFacts};
 use super::*;
-use crate::raft::command::apply_command;
+use crate::raft::command::apply_meta_group_command;
 
-fn founding_members(count: u64) -> BTreeMap<NodeId, Member> {
+fn build_bootstrap_members(count: u64) -> BTreeMap<NodeId, Member> {
     let member = |n: u64| Member {
         name: format!("n{n}"),
         zone: String::new(),
@@ -39,7 +40,7 @@ fn open_meta_table() -> (tempfile::TempDir, std::sync::Arc<storage::Store>, impl
     let mut index = 0;
     let run = move |command: &Command| {
         index += 1;
-        apply_command(target.meta_table(), LogIndex(index), &command.encode(), b"mark").unwrap()
+        apply_meta_group_command(target.meta_table(), LogIndex(index), &command.encode(), b"mark").unwrap()
     };
     (dir, store, run)
 }
@@ -47,48 +48,54 @@ fn open_meta_table() -> (tempfile::TempDir, std::sync::Arc<storage::Store>, impl
 /// Returns a cluster with the node ids 100, 200 and so on, and `factor` replicas of each shard.
 pub(crate) fn test_cluster(nodes: u64, factor: u32) -> Cluster {
     let (_dir, store, mut run) = open_meta_table();
-    assert!(run(&bootstrap_command(&founding_members(nodes), &settings_with_factor(&factor.to_string()))));
-    read_cluster(store.meta_table()).unwrap().unwrap()
+    assert!(run(&bootstrap_command(
+        &build_bootstrap_members(nodes),
+        &settings_with_factor(&factor.to_string())
+    )));
+    read_cluster_state(store.meta_table()).unwrap().unwrap()
 }
 
 fn place_missing_replicas(cluster: &Cluster) -> Option<Command> {
-    add_replicas(cluster, &crate::shard::placement::layout_from_meta(cluster).add_missing_replicas())
+    add_replicas(
+        cluster,
+        &crate::shard::placement::replica_layout_from_cluster_state(cluster).add_missing_replicas(),
+    )
 }
 
 #[test]
-fn entry_of_a_newer_version_is_neither_skipped_nor_treated_as_corruption() {
+fn raft_entry_of_a_newer_format_is_neither_skipped_nor_treated_as_corruption() {
     let (_dir, store, mut run) = open_meta_table();
-    run(&bootstrap_command(&founding_members(1), &settings_with_factor("1")));
+    run(&bootstrap_command(&build_bootstrap_members(1), &settings_with_factor("1")));
     let mut entry = Command::default().encode();
     entry[0] = 9;
 
-    let error = apply_command(store.meta_table(), LogIndex(2), &entry, b"later").unwrap_err();
+    let error = apply_meta_group_command(store.meta_table(), LogIndex(2), &entry, b"later").unwrap_err();
     assert!(matches!(error, storage::StorageError::Version { found: 9, .. }), "{error}");
     assert!(error.to_string().contains("log entry 2 of the meta group has format version 9"), "{error}");
-    assert_eq!(store.meta_table().applied_mark(), (LogIndex(1), b"mark".to_vec()));
+    assert_eq!(store.meta_table().applied_index_and_raft_state(), (LogIndex(1), b"mark".to_vec()));
     assert!(!ReplicationError::from(error).is_corruption());
 }
 
 #[test]
 fn corrupt_replica_is_replaced_once_on_the_same_node() {
     let (_dir, store, mut run) = open_meta_table();
-    run(&bootstrap_command(&founding_members(3), &settings_with_factor("3")));
-    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+    run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_factor("3")));
+    let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     let (shard, old, placed) = cluster.replicas_on(NodeId(200))[0];
 
-    let command = renew_replica(&cluster, shard, old).unwrap();
+    let command = recreate_replica_with_new_id(&cluster, shard, old).unwrap();
     assert!(run(&command) && !run(&command), "built from a stale state");
 
-    let after = read_cluster(store.meta_table()).unwrap().unwrap();
+    let after = read_cluster_state(store.meta_table()).unwrap().unwrap();
     assert!(after.is_replica_removed(old) && after.replicas[&shard].len() == 3);
     let new = after.replicas[&shard][&ReplicaId(cluster.next_replica)];
     assert_eq!(new, PlacedReplica { is_initial: false, ..placed });
-    assert_eq!(renew_replica(&after, shard, old), None);
+    assert_eq!(recreate_replica_with_new_id(&after, shard, old), None);
 }
 
 #[test]
 fn commands_round_trip_and_malformed_ones_are_rejected() {
-    let mut command = bootstrap_command(&founding_members(3), &settings_with_factor("3"));
+    let mut command = bootstrap_command(&build_bootstrap_members(3), &settings_with_factor("3"));
     command.writes.push(MetaWrite::Delete { key: b"x".to_vec() });
     command.conditions.push((b"y".to_vec(), Some(b"z".to_vec())));
     let bytes = command.encode();
@@ -107,13 +114,13 @@ fn commands_round_trip_and_malformed_ones_are_rejected() {
 #[test]
 fn cluster_bootstraps_once_and_grows_with_unique_replica_ids() {
     let (_dir, store, mut run) = open_meta_table();
-    assert_eq!(read_cluster(store.meta_table()).unwrap(), None);
-    assert!(run(&bootstrap_command(&founding_members(1), &settings_with_factor("1"))));
+    assert_eq!(read_cluster_state(store.meta_table()).unwrap(), None);
+    assert!(run(&bootstrap_command(&build_bootstrap_members(1), &settings_with_factor("1"))));
     assert!(
-        !run(&bootstrap_command(&founding_members(3), &settings_with_factor("3"))),
+        !run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_factor("3"))),
         "a second bootstrap changes nothing"
     );
-    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+    let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     assert_eq!((cluster.id, cluster.name.as_str(), cluster.members.len()), (7, "eu", 1));
     assert_eq!(cluster.replicas_on(NodeId(100)).len(), 4);
     assert_eq!(cluster.next_replica, 6);
@@ -128,20 +135,23 @@ fn cluster_bootstraps_once_and_grows_with_unique_replica_ids() {
     let (command, member) = add_member(&cluster, &candidate(1), NodeFacts::default());
     assert!(run(&command) && member.meta_replica == 6);
     assert!(!run(&add_member(&cluster, &candidate(2), NodeFacts::default()).0), "built from a stale state");
-    let (command, _) =
-        add_member(&read_cluster(store.meta_table()).unwrap().unwrap(), &candidate(2), NodeFacts::default());
+    let (command, _) = add_member(
+        &read_cluster_state(store.meta_table()).unwrap().unwrap(),
+        &candidate(2),
+        NodeFacts::default(),
+    );
     assert!(run(&command));
 
-    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+    let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     assert_eq!(place_missing_replicas(&cluster), None);
     let raised = cluster.settings.with_changes(&[("replication-factor".into(), "3".into())]).unwrap();
-    assert!(run(&set_settings(&cluster.settings, &raised)));
+    assert!(run(&replace_cluster_settings(&cluster.settings, &raised)));
 
-    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+    let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     assert!(run(&place_missing_replicas(&cluster).unwrap()));
     assert!(!run(&place_missing_replicas(&cluster).unwrap()), "placing twice would issue ids twice");
 
-    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+    let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     assert!(cluster.replicas.values().all(|replicas| replicas.len() == 3));
     let ids: BTreeSet<u64> = cluster.replicas.values().flatten().map(|(id, _)| id.0).collect();
     assert_eq!(ids.len(), 12);
@@ -151,12 +161,12 @@ fn cluster_bootstraps_once_and_grows_with_unique_replica_ids() {
 #[test]
 fn removed_node_cannot_rejoin() {
     let (_dir, store, mut run) = open_meta_table();
-    assert!(run(&bootstrap_command(&founding_members(3), &settings_with_factor("1"))));
-    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+    assert!(run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_factor("1"))));
+    let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
 
     let removed = NodeId(300);
     assert!(run(&remove_member(removed, &cluster.members[&removed])));
-    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+    let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
     assert!(cluster.removed.contains_key(&removed) && !cluster.members.contains_key(&removed));
     assert_eq!(
         (cluster.display_name(removed), cluster.display_name(NodeId(100))),
@@ -177,8 +187,8 @@ fn removed_node_cannot_rejoin() {
 #[test]
 fn replacement_node_gets_new_ids_for_replicated_shards() {
     let (_dir, store, mut run) = open_meta_table();
-    assert!(run(&bootstrap_command(&founding_members(3), &settings_with_factor("3"))));
-    let before = read_cluster(store.meta_table()).unwrap().unwrap();
+    assert!(run(&bootstrap_command(&build_bootstrap_members(3), &settings_with_factor("3"))));
+    let before = read_cluster_state(store.meta_table()).unwrap().unwrap();
     let lost = NodeId(300);
     let candidate = |node| Candidate {
         node: NodeId(node),
@@ -188,18 +198,18 @@ fn replacement_node_gets_new_ids_for_replicated_shards() {
         node_config: BTreeMap::new(),
     };
 
-    assert!(run(&mark_lost(lost, &before.members[&lost])));
-    assert!(read_cluster(store.meta_table()).unwrap().unwrap().lost.contains(&lost));
+    assert!(run(&mark_node_lost(lost, &before.members[&lost])));
+    assert!(read_cluster_state(store.meta_table()).unwrap().unwrap().lost.contains(&lost));
 
     // Reassign the replicas first to the same node, as for a stale data directory, and then to
     // another node that replaces it.
     let facts = NodeFacts { age: 7, ..NodeFacts::default() };
     let mut first_new_id = before.next_replica;
     for (from, to) in [(300, 300), (300, 400)] {
-        let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
-        let command = take_over_replicas(&cluster, NodeId(from), &candidate(to), facts).unwrap();
+        let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
+        let command = reassign_replicas_to_node(&cluster, NodeId(from), &candidate(to), facts).unwrap();
         assert!(run(&command) && !run(&command), "the command applies only once");
-        let after = read_cluster(store.meta_table()).unwrap().unwrap();
+        let after = read_cluster_state(store.meta_table()).unwrap().unwrap();
         assert_eq!((after.members.len(), after.members[&NodeId(to)].facts), (3, facts));
         assert!(after.lost.is_empty() && after.removed.contains_key(&lost) == (to == 400));
         let ids: Vec<u64> = after.replicas_on(NodeId(to)).iter().map(|(_, id, _)| id.0).collect();
@@ -209,18 +219,18 @@ fn replacement_node_gets_new_ids_for_replicated_shards() {
     }
 
     assert!(
-        !run(&add_member(&read_cluster(store.meta_table()).unwrap().unwrap(), &candidate(300), facts).0),
+        !run(&add_member(&read_cluster_state(store.meta_table()).unwrap().unwrap(), &candidate(300), facts).0),
         "a replaced node can never rejoin"
     );
-    let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
-    assert_eq!(take_over_replicas(&cluster, lost, &candidate(500), facts), None);
+    let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
+    assert_eq!(reassign_replicas_to_node(&cluster, lost, &candidate(500), facts), None);
 }
 
 #[test]
 fn reassigning_replicas_keeps_the_only_replica_of_a_shard() {
     let (_dir, store, mut run) = open_meta_table();
-    assert!(run(&bootstrap_command(&founding_members(2), &settings_with_factor("1"))));
-    let before = read_cluster(store.meta_table()).unwrap().unwrap();
+    assert!(run(&bootstrap_command(&build_bootstrap_members(2), &settings_with_factor("1"))));
+    let before = read_cluster_state(store.meta_table()).unwrap().unwrap();
     let node = NodeId(100);
     assert_eq!(before.shards_stored_only_on(node).len(), 2);
 
@@ -231,19 +241,19 @@ fn reassigning_replicas_keeps_the_only_replica_of_a_shard() {
         address: "h:1".into(),
         node_config: BTreeMap::new(),
     };
-    assert!(run(&take_over_replicas(&before, node, &candidate, NodeFacts::default()).unwrap()));
+    assert!(run(&reassign_replicas_to_node(&before, node, &candidate, NodeFacts::default()).unwrap()));
 
-    let after = read_cluster(store.meta_table()).unwrap().unwrap();
+    let after = read_cluster_state(store.meta_table()).unwrap().unwrap();
     assert_eq!(after.replicas, before.replicas);
     assert_eq!(after.members[&node].meta_replica, before.next_replica);
 }
 
 #[test]
-fn member_update_changes_the_address_and_applies_majority_settings() {
+fn member_update_changes_the_address_and_adopts_settings_that_most_nodes_have() {
     let (_dir, store, mut run) = open_meta_table();
-    assert!(run(&bootstrap_command(&founding_members(2), &settings_with_factor("1"))));
+    assert!(run(&bootstrap_command(&build_bootstrap_members(2), &settings_with_factor("1"))));
     for (node, retention, expected) in [(100, "30d", None), (200, "30d", Some("30d"))] {
-        let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+        let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
         let candidate = Candidate {
             node: NodeId(node),
             name: "moved".into(),
@@ -253,7 +263,7 @@ fn member_update_changes_the_address_and_applies_majority_settings() {
         };
         assert!(run(&update_member(&cluster, &candidate, NodeFacts::default()).unwrap()));
 
-        let cluster = read_cluster(store.meta_table()).unwrap().unwrap();
+        let cluster = read_cluster_state(store.meta_table()).unwrap().unwrap();
         assert_eq!(cluster.members[&NodeId(node)].address, "elsewhere:1");
         assert_eq!(cluster.settings.values.get("retention").map(String::as_str), expected);
         assert_eq!(update_member(&cluster, &candidate, NodeFacts::default()), None);
@@ -269,14 +279,14 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
     };
 
     let (_dir, store, mut run) = open_meta_table();
-    let mut founders = founding_members(4);
+    let mut founders = build_bootstrap_members(4);
     founders.values_mut().for_each(|member| {
         member.node_config =
             members::published_node_config(&crate::ReplicationConfig::default(), BTreeMap::new())
     });
     assert!(run(&bootstrap_command(&founders, &settings_with_factor("3"))));
 
-    let read_state = || read_cluster(store.meta_table()).unwrap().unwrap();
+    let read_state = || read_cluster_state(store.meta_table()).unwrap().unwrap();
     let before = read_state();
     assert!(before.supports_replica_moves());
     let staying_nodes = |cluster: &Cluster| {
@@ -291,9 +301,10 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
     let (old, placed) = moving.replicas[&ShardId(1)].iter().find(|(_, placed)| placed.leaving).unwrap();
     assert!(placed.node.0 == 200 && !moving.is_replica_removed(*old));
 
-    // The record of a leaving replica is one byte longer, so that older versions fail to decode it.
-    assert_eq!(encode_placed_replica(*placed).len(), 10);
-    // A leaving replica does not count as missing, so no replacement is placed.
+    // A replica that is leaving its node is encoded with one more byte, so that older versions fail
+    // to decode its record.
+    assert_eq!(encode_replica_placement(*placed).len(), 10);
+    // A replica that is leaving its node does not count as missing, so no replacement is assigned.
     assert_eq!(place_missing_replicas(&moving), None);
     assert_eq!(
         start_replica_changes(&moving, &[change(200, Some(300))]),
@@ -306,7 +317,7 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
         "the target already has a replica"
     );
 
-    // A move can be reverted: the leaving replica then stays and keeps its id.
+    // A replica move can be reverted: the replica then stays on its original node and keeps its id.
     assert!(run(&start_replica_changes(&moving, &[change(400, Some(200))]).unwrap()));
     let back = read_state();
     assert!(staying_nodes(&back) == [100, 200, 300] && back.next_replica == moving.next_replica);
@@ -322,18 +333,18 @@ fn replica_moves_can_be_reverted_and_removal_is_final() {
 
     // A drained node is not removed if it has received a replica meanwhile.
     let node = NodeId(400);
-    assert!(run(&set_drained(node, &after.members[&node], true)));
-    assert_eq!(read_state().placement_sites().len(), 3);
+    assert!(run(&set_member_drained(node, &after.members[&node], true)));
+    assert_eq!(read_state().nodes_eligible_for_replicas().len(), 3);
     let stale_removal = remove_empty_member(&read_state(), node, &after.members[&node]);
     assert!(run(&start_replica_changes(&read_state(), &[change(100, Some(400))]).unwrap()));
     assert!(!run(&stale_removal));
     let drained = read_state();
-    assert!(run(&set_drained(node, &drained.members[&node], false)));
+    assert!(run(&set_member_drained(node, &drained.members[&node], false)));
     assert!(read_state().drained.is_empty());
 }
 
 #[test]
-fn only_the_third_storage_node_raises_an_unpinned_replication_factor() {
+fn only_the_third_storage_node_raises_an_automatic_replication_factor() {
     let node_config = |is_storage_node, replication_factor| {
         members::published_node_config(
             &crate::ReplicationConfig { is_storage_node, replication_factor, ..Default::default() },
@@ -355,7 +366,7 @@ fn only_the_third_storage_node_raises_an_unpinned_replication_factor() {
         (2, &auto, &node_config(false, None), 1),
     ] {
         let (_dir, store, mut run) = open_meta_table();
-        let mut members = founding_members(count);
+        let mut members = build_bootstrap_members(count);
         members.values_mut().for_each(|member| member.node_config = existing.clone());
         assert!(run(&bootstrap_command(&members, &settings_with_factor("1"))));
 
@@ -364,12 +375,12 @@ fn only_the_third_storage_node_raises_an_unpinned_replication_factor() {
         let address = "h:1".into();
         let candidate = Candidate { node: NodeId(1), name, zone, address, node_config: joining.clone() };
         assert!(run(&add_member(
-            &read_cluster(store.meta_table()).unwrap().unwrap(),
+            &read_cluster_state(store.meta_table()).unwrap().unwrap(),
             &candidate,
             NodeFacts::default()
         )
         .0));
-        let factor = read_cluster(store.meta_table()).unwrap().unwrap().settings.replication_factor();
+        let factor = read_cluster_state(store.meta_table()).unwrap().unwrap().settings.replication_factor();
         assert_eq!(factor, expected, "{count} of {existing:?} joined by {joining:?}");
     }
 }

@@ -14,16 +14,18 @@ use crate::context::Context;
 use crate::data_dir::random_id;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::retention_rules::expand_retention_rules;
-use crate::maintenance::retention_watermarks::without_watermark_keys;
+use crate::maintenance::retention_watermarks::selector_without_watermark_matchers;
 use crate::meta::Cluster;
 use crate::meta::restored::backup_owner_key;
 use crate::raft::command::Command;
 use crate::shard::{LocalShards, catch_up};
 
-/// The number of exported pieces of a shard that may wait for the consumer.
+/// The capacity of the queue of snapshot blocks between the export of a shard and the backup that
+/// reads them.
 const SHARD_QUEUE_CAPACITY: usize = 4;
-/// The number of exported pieces of the meta group that may wait for the consumer. It is large
-/// because the meta group applies nothing while it is exported, so its export must not block.
+/// The capacity of the queue of snapshot blocks between the export of the meta group and the backup
+/// that reads them. It is large because the meta group applies no log entries while it is exported,
+/// so its export must not block.
 const META_QUEUE_CAPACITY: usize = 1 << 16;
 
 /// How a backup was started: manually or by the schedule.
@@ -48,20 +50,20 @@ impl BackupTrigger {
 impl Replication {
     /// Returns the coordination store key for `name`. It includes the cluster id, because a
     /// restored cluster inherits the coordination store but not the backups.
-    fn backup_key(&self, name: &str) -> Result<Vec<u8>, Failure> {
+    fn backup_coordination_store_key(&self, name: &str) -> Result<Vec<u8>, Failure> {
         Ok(format!("backup/{:016x}/{name}", self.parts.context.cluster_state()?.id).into_bytes())
     }
 
     /// Returns when the cluster last completed a backup with this trigger, in ms.
     pub fn last_backup_time(&self, trigger: BackupTrigger) -> Result<Option<i64>, Failure> {
-        let stored = self.coordinator().get(&self.backup_key(trigger.as_str())?)?;
+        let stored = self.coordinator().get(&self.backup_coordination_store_key(trigger.as_str())?)?;
         Ok(stored.and_then(|bytes| Some(i64::from_le_bytes(bytes.try_into().ok()?))))
     }
 
     /// Returns the recorded destination of scheduled backups, to which the time of the last
     /// scheduled backup refers. Returns `None` if none is recorded, as by earlier versions.
     pub fn backup_destination(&self) -> Result<Option<String>, Failure> {
-        let stored = self.coordinator().get(&self.backup_key("destination")?)?;
+        let stored = self.coordinator().get(&self.backup_coordination_store_key("destination")?)?;
         Ok(stored.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
@@ -73,8 +75,11 @@ impl Replication {
         last_backup: i64,
     ) -> Result<(), Failure> {
         let writes = vec![
-            (self.backup_key("destination")?, Some(destination.into())),
-            (self.backup_key(BackupTrigger::Schedule.as_str())?, Some(last_backup.to_le_bytes().to_vec())),
+            (self.backup_coordination_store_key("destination")?, Some(destination.into())),
+            (
+                self.backup_coordination_store_key(BackupTrigger::Schedule.as_str())?,
+                Some(last_backup.to_le_bytes().to_vec()),
+            ),
         ];
         self.coordinator().compare_and_set(Vec::new(), writes).await.map(drop)
     }
@@ -82,24 +87,30 @@ impl Replication {
     /// Returns the oldest timestamp that each retention rule keeps, followed by that of the default
     /// retention. Changes that still wait for the retention delay are included, because history
     /// that is imported now has to outlast them.
-    pub fn requested_retention_floors(&self) -> SelectorTable {
+    pub fn oldest_timestamps_per_retention_rule(&self) -> SelectorTable {
         const DAY_MS: i64 = 86_400_000;
         let Ok(cluster) = self.parts.context.cluster_state() else { return SelectorTable::default() };
-        let now = self.agreed_clock().now_ms();
+        let now = self.cluster_wall_clock().now_ms();
         let floor = |time: i64| if time >= now { i64::MIN } else { (now - time) / DAY_MS * DAY_MS };
 
         let default = cluster.settings.retention_ms().unwrap_or(0);
         let rules = expand_retention_rules(&self.parts.context.retention_rules.lock(), default);
         SelectorTable(
-            rules.into_iter().map(|(series, time)| (without_watermark_keys(&series), floor(time))).collect(),
+            rules
+                .into_iter()
+                .map(|(series, time)| (selector_without_watermark_matchers(&series), floor(time)))
+                .collect(),
         )
     }
 
     /// Records the current time as the completion time of a backup.
     pub async fn record_backup(&self, trigger: BackupTrigger) -> Result<(), Failure> {
-        let now = self.agreed_clock().now_ms().to_le_bytes().to_vec();
+        let now = self.cluster_wall_clock().now_ms().to_le_bytes().to_vec();
         self.coordinator()
-            .compare_and_set(Vec::new(), vec![(self.backup_key(trigger.as_str())?, Some(now))])
+            .compare_and_set(
+                Vec::new(),
+                vec![(self.backup_coordination_store_key(trigger.as_str())?, Some(now))],
+            )
             .await
             .map(drop)
     }
@@ -124,12 +135,12 @@ impl BackupSource for Replication {
     ) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
         Box::pin(async move {
             let exists = groups_to_back_up(&*self.parts.context.cluster_state()?).contains(&group);
-            let subject = Subject::from_group_number(group).filter(|_| exists);
+            let subject = Subject::from_raft_group_number(group).filter(|_| exists);
             let subject =
                 subject.ok_or_else(|| Failure::invalid(format!("the cluster has no group {group}")))?;
 
             let local = Arc::clone(&self.parts.local);
-            let (node, index) = find_export_source(&local, subject).await?;
+            let (node, index) = find_node_to_export_group_from(&local, subject).await?;
             let (sender, pieces) = mpsc::channel(if subject == Subject::Meta {
                 META_QUEUE_CAPACITY
             } else {
@@ -137,7 +148,7 @@ impl BackupSource for Replication {
             });
 
             self.parts.context.raft.data_runtime.spawn(async move {
-                if let Err(failure) = stream_export(
+                if let Err(failure) = stream_raft_group_export(
                     &local,
                     node,
                     catch_up::encode_snapshot_request(subject, &known_hashes),
@@ -163,7 +174,7 @@ impl BackupSource for Replication {
 /// behind those of the shards.
 fn groups_to_back_up(cluster: &Cluster) -> Vec<u64> {
     let subjects = cluster.map.all_shards().into_iter().map(Subject::Shard).chain([Subject::Meta]);
-    subjects.map(Subject::group_number).collect()
+    subjects.map(Subject::raft_group_number).collect()
 }
 
 /// Returns the id that distinguishes this cluster's backups from those of any other.
@@ -177,31 +188,31 @@ async fn backup_owner_id(context: &Context, cluster_id: u64) -> Result<String, F
     let id = format!("{:016x}", random_id());
     let expect = vec![(key.clone(), Some(stored))];
     let writes = vec![MetaWrite::Put { key, value: id.clone().into_bytes() }];
-    if context.commit_command(&Command { conditions: expect, writes }).await? {
+    if context.commit_meta_command(&Command { conditions: expect, writes }).await? {
         return Ok(id);
     }
     Err(Failure::unavailable("another backup is starting at the same time; try again", RETRY_AFTER))
 }
 
 /// Returns the node to export a group from, and the log index that its state must have reached.
-async fn find_export_source(
+async fn find_node_to_export_group_from(
     local: &Arc<LocalShards>,
     subject: Subject,
 ) -> Result<(NodeId, LogIndex), Failure> {
     let context = &local.context;
     let no_leader =
-        || Failure::unavailable(format!("group {} has no leader", subject.group_number()), RETRY_AFTER);
+        || Failure::unavailable(format!("group {} has no leader", subject.raft_group_number()), RETRY_AFTER);
     let Subject::Shard(shard) = subject else {
         // Commit an empty command as a barrier: the leader that commits it has applied every
         // acknowledged write.
-        context.commit_command(&Command { conditions: Vec::new(), writes: Vec::new() }).await?;
+        context.commit_meta_command(&Command { conditions: Vec::new(), writes: Vec::new() }).await?;
         return Ok((
             context.meta_group()?.known_leader().ok_or_else(no_leader)?.1,
-            context.store.meta_table().applied_mark().0,
+            context.store.meta_table().applied_index_and_raft_state().0,
         ));
     };
 
-    let index = local.read_index(shard).await?;
+    let index = local.request_raft_read_index(shard).await?;
     match local.ready_replica(shard) {
         Some(handle) if handle.group.wait_applied(index, context.config.leader_wait).await.is_ok() => {
             Ok((context.node, index))
@@ -210,7 +221,7 @@ async fn find_export_source(
     }
 }
 
-async fn stream_export(
+async fn stream_raft_group_export(
     local: &LocalShards,
     from: NodeId,
     request: bytes::Bytes,

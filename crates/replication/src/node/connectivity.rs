@@ -74,12 +74,12 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
             let statuses = monitor.fetch_reachable_statuses().await;
             let links = ReachabilityGraph::from_statuses(
                 monitor.context.node,
-                monitor.context.fully_reachable_members(),
+                monitor.context.reachable_members_without_connect_failures(),
                 &statuses,
             );
             let broken = links.broken_links();
             all_links_up = broken.is_empty();
-            monitor.connectivity.record_broken_links(broken);
+            monitor.connectivity.record_disconnected_node_pairs(broken);
 
             let best = links.best_connected_nodes();
             worse_streak = if best.contains(&monitor.context.node) { 0 } else { worse_streak + 1 };
@@ -173,7 +173,8 @@ impl LocalShards {
     /// Fetches the status of every member that this node reaches.
     async fn fetch_reachable_statuses(&self) -> BTreeMap<NodeId, NodeStatus> {
         let reached = self.context.reachable_members();
-        let requests = reached.iter().map(|node| async { Some((*node, self.request_status(*node).await?)) });
+        let requests =
+            reached.iter().map(|node| async { Some((*node, self.request_node_status(*node).await?)) });
         join_all(requests.collect::<Vec<_>>()).await.into_iter().flatten().collect()
     }
 }

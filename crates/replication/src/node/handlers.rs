@@ -12,7 +12,7 @@ use crate::node::recover_online::survivor;
 use crate::node::{NodeParts, hibernate, snapshot};
 use crate::raft::command::Command;
 use crate::raft::group::LeaderError;
-use crate::shard::leader::handle_leader_request;
+use crate::shard::leader::execute_shard_request_as_leader;
 use crate::shard::{LocalShards, day_digests, placement, state_comparison, status};
 
 /// Handles a cluster management request from the node `from`, and returns the encoded response.
@@ -32,31 +32,38 @@ pub(crate) async fn handle_cluster_request(
         Err(reason) => return Ok(Response::Rejected(reason).encode()),
     };
     if matches!(request, Request::Status | Request::Hibernate(_))
-        && let Some(removed) = membership::removal_response(context.cluster.load().as_deref(), from.node)
+        && let Some(removed) =
+            membership::response_if_node_was_removed(context.cluster.load().as_deref(), from.node)
     {
         return Ok(removed.encode());
     }
 
     let response = match request {
-        Request::Hello(hello) => membership::handle_hello(membership, from, &hello),
+        Request::Hello(hello) => membership::respond_to_peer_hello(membership, from, &hello),
         Request::Bootstrap(agreement) => {
-            membership::handle_bootstrap_agreement(membership, from, agreement).await?
+            membership::respond_to_bootstrap_proposal(membership, from, agreement).await?
         }
         Request::Join { candidate, facts, replaces } => {
-            membership::handle_join(local, from, &candidate, facts, replaces).await?
+            membership::handle_cluster_join_request(local, from, &candidate, facts, replaces).await?
         }
         Request::PeerRecord(replicas) => {
-            membership::handle_peer_record_request(context, from.node, &replicas)?
+            membership::respond_to_stale_data_dir_check(context, from.node, &replicas)?
         }
         Request::Renew { candidate, facts, meta_replica, is_corrupt } => {
-            membership::handle_renew_replicas(local, from, &candidate, facts, (meta_replica, is_corrupt))
-                .await?
+            membership::assign_new_replicas_to_member(
+                local,
+                from,
+                &candidate,
+                facts,
+                (meta_replica, is_corrupt),
+            )
+            .await?
         }
         Request::Clock => Response::Clock(context.clock.now_ms()),
         Request::Incarnation => Response::Incarnation(context.incarnation),
         Request::Recovery(request) => {
             context.check_peer_admission(from.node, AdmissionKind::Data)?;
-            survivor::handle_recovery_request(membership, request).await?
+            survivor::respond_to_quorum_recovery_request(membership, request).await?
         }
         request => handle_member_request(local, from.node, request).await?,
     };
@@ -75,28 +82,30 @@ async fn handle_member_request(
             if Command::decode(&command).is_none() {
                 return Err(Failure::invalid("failed to decode a command for the meta group"));
             }
-            match local.context.propose_command_as_leader(command).await {
+            match local.context.propose_meta_command_as_leader(command).await {
                 Ok(conditions_held) => Response::CommandResult(conditions_held),
                 Err(LeaderError::NotLeader(node)) => Response::NotLeader(node),
                 Err(LeaderError::Failed(failure)) => return Err(failure),
             }
         }
-        Request::Status => Response::Status(status::local_status(local).encode()),
+        Request::Status => Response::Status(status::local_node_status(local).encode()),
         request @ (Request::TransferLeader { .. }
         | Request::Delete { .. }
         | Request::Fence { .. }
         | Request::BeginReplacement { .. }
-        | Request::EndReplacement { .. }) => handle_leader_request(local, &request).await?,
+        | Request::EndReplacement { .. }) => execute_shard_request_as_leader(local, &request).await?,
         Request::Loads => Response::Loads(placement::measure_local_replicas(&local.context).await),
-        Request::Compare(replicas) => state_comparison::report_state_hashes(&local.context, &replicas).await,
-        Request::Digests(days) => day_digests::report_digests(local, &days),
+        Request::Compare(replicas) => {
+            state_comparison::respond_with_replica_state_hashes(&local.context, &replicas).await
+        }
+        Request::Digests(days) => day_digests::build_day_digests_response(local, &days),
         Request::DayMismatch { replica, day, hash, from } => {
-            day_digests::handle_digest_mismatch(local, replica, day, hash, LogIndex(from));
+            day_digests::recheck_day_after_digest_mismatch(local, replica, day, hash, LogIndex(from));
             Response::Done
         }
         Request::Size(shards) => Response::Size(snapshot::estimate_local_size(&local.context, &shards)),
         Request::ComparisonResults(results) => {
-            state_comparison::apply_verdicts(local, results).await;
+            state_comparison::apply_replica_comparison_results(local, results).await;
             Response::Done
         }
         Request::Hibernate(groups) => {

@@ -40,7 +40,7 @@ impl Replication {
 
     /// Sets or clears the note on `topic` in this node's cluster status. Returns whether the note
     /// changed.
-    pub fn set_status_note(&self, topic: &'static str, note: Option<&str>) -> bool {
+    pub fn set_cluster_status_note(&self, topic: &'static str, note: Option<&str>) -> bool {
         let mut notes = self.parts.context.notes.lock();
         let previous = match note {
             Some(note) => notes.insert(topic, note.to_owned()),

@@ -33,7 +33,7 @@ pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
         let mut idle_since = HashMap::new();
         while !request_context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(request_context.raft.timeouts.heartbeat).await;
-            hibernate_idle_groups(&request_context, &mut idle_since).await;
+            hibernate_idle_raft_groups(&request_context, &mut idle_since).await;
         }
     });
 
@@ -44,7 +44,9 @@ pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
             // between lasts longer than that.
             let mut hibernating = 0;
             let mut next_check = now + wake_context.raft.timeouts.heartbeat;
-            for until in wake_context.groups.read().values().filter_map(|group| group.wake_if_expired(now)) {
+            for until in
+                wake_context.groups.read().values().filter_map(|group| group.wake_if_hibernation_expired(now))
+            {
                 (hibernating, next_check) = (hibernating + 1, next_check.min(until));
             }
             wake_context.metrics.hibernating.set(hibernating);
@@ -57,9 +59,9 @@ pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
 /// position is unchanged.
 type IdleSince = HashMap<u64, (Position, Instant)>;
 
-/// Sends each peer the idle groups that this node leads, and hibernates those for which all members
-/// agree.
-async fn hibernate_idle_groups(context: &Context, idle_since: &mut IdleSince) {
+/// Asks each peer to hibernate the idle Raft groups that this node leads, and hibernates those for
+/// which all members agree.
+async fn hibernate_idle_raft_groups(context: &Context, idle_since: &mut IdleSince) {
     let now = Instant::now();
     let groups: Vec<Arc<Group>> = {
         let groups = context.groups.read();
@@ -74,7 +76,7 @@ async fn hibernate_idle_groups(context: &Context, idle_since: &mut IdleSince) {
             continue;
         }
 
-        let idle_position = group.position_and_peers_if_idle();
+        let idle_position = group.log_position_and_peers_if_idle();
         let Some((position, members)) = idle_position else {
             idle_since.remove(&group.id.0);
             if group.leader_term().is_some() {
@@ -116,7 +118,8 @@ async fn hibernate_idle_groups(context: &Context, idle_since: &mut IdleSince) {
     let agreed: HashSet<u64> = join_all(responses).await.into_iter().flatten().collect();
 
     for (group, position, members) in idle_groups {
-        let unchanged = group.position_and_peers_if_idle().is_some_and(|(current, _)| current == position);
+        let unchanged =
+            group.log_position_and_peers_if_idle().is_some_and(|(current, _)| current == position);
         if unchanged && members.iter().all(|(replica, _)| agreed.contains(replica)) {
             // Hibernate for the longest election timeout, which is how long a leader relies on a
             // quorum's acknowledgement anyway.
@@ -142,7 +145,7 @@ pub(crate) fn handle_hibernate_request(
     for request in requests {
         let Some(group) = groups.get(&request.replica) else { continue };
         if group.agrees_to_hibernate(from, *request) {
-            context.last_contact.record_contact(request.replica, LogIndex(request.last_index));
+            context.last_contact.record_leader_contact(request.replica, LogIndex(request.last_index));
             group.hibernate_until(
                 Instant::now()
                     + jittered_hibernation_timeout(

@@ -1,4 +1,5 @@
-//! A node: opens the data directory, implements the seams, runs background tasks and shuts down gracefully.
+//! A node: opens the data directory, implements the traits that other crates call (seams), runs
+//! background tasks and shuts down gracefully.
 //!
 //! Opening returns immediately. `membership` then joins or bootstraps the cluster, starts the meta group, and starts a
 //! replica whenever the meta state places one here. Each replica serves as soon as it is ready. Until the cluster is known,
@@ -6,8 +7,8 @@
 //!
 //! Submodules: [`seams`] (for other crates); [`status`], [`health`], [`operator`] and [`retention`] (for operators);
 //! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile_leases`], [`moves`], [`hibernate`],
-//! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover_offline`] (data directories derived from others);
-//! [`recover_online`] (lost quorums); [`shutdown`].
+//! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage_corrupt_wal`] and [`recover_as_single_node_cluster`] (data directories derived from others);
+//! [`recover_cluster_from_node_loss`] (lost quorums); [`shutdown`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -39,7 +40,7 @@ use crate::metrics::Metrics;
 use crate::node::peer_service::{PeerHandler, SharedFragmentRunner};
 use crate::raft::apply::ApplyPool;
 use crate::raft::group::GroupContext;
-use crate::shard::leader::{self, execute_on_leader};
+use crate::shard::leader::{self, route_request_to_shard_leader};
 use crate::shard::{LocalShards, ShardState, readiness, state_comparison};
 use crate::timeouts::Timeouts;
 use crate::{ReplicationError, coordination};
@@ -75,7 +76,7 @@ pub use restore::RestoreDir;
 
 pub use crate::shard::Progress;
 
-/// One line of the report of `Replication::salvage`.
+/// One line of the report of `Replication::salvage_corrupt_wal`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SalvageLine {
     /// The name of the salvaged Raft group: a shard or the meta group.
@@ -114,11 +115,11 @@ impl NodeParts {
         let task_coordinator = Arc::clone(&coordinator);
         let start_tasks = move |membership: &Arc<Membership>| {
             let Membership { context, local, .. } = &**membership;
-            reconcile::spawn_reconciler(local);
+            reconcile::spawn_raft_group_reconciler(local);
             hibernate::spawn_hibernation_tasks(context);
             connectivity::spawn_connectivity_checks(local);
             restart::spawn_replica_supervisor(membership);
-            state_comparison::spawn_comparison_loop(local);
+            state_comparison::spawn_replica_comparison_loop(local);
             scrub::start_scrubbing(local);
             repair::start_repair_task(membership);
             cluster_time::start_clock_sync(context, &task_clock);
@@ -171,9 +172,9 @@ impl Replication {
         let data_dir = if config.is_storage_node {
             DataDir::open(&config.data_dir, config.cluster_name.as_deref())?
         } else {
-            DataDir::open_emptied(&config.data_dir, config.cluster_name.as_deref())?
+            DataDir::wipe_and_open(&config.data_dir, config.cluster_name.as_deref())?
         };
-        data_dir.move_corrupt_parts_aside()?;
+        data_dir.quarantine_corrupt_directories()?;
 
         // An error is ignored here: if the size of the file system cannot be read, the disk guard
         // logs it.
@@ -185,19 +186,19 @@ impl Replication {
                 config.log_bytes.min((disk_bytes / 20).max(ReplicationConfig::default().log_bytes));
         }
 
-        let log = open_or_recreate(&data_dir, DataDirPart::Log, || {
+        let log = open_or_recreate_corrupt_storage(&data_dir, DataDirPart::Log, || {
             let dir = data_dir.log_dir();
             let files =
                 DiskFiles::new(&dir).map_err(ReplicationError::io(dir.display().to_string(), "create"))?;
             Ok(Wal::open(Arc::new(files), config.log.clone(), Arc::clone(&clock), registry)?)
         })?;
         let store_config = StoreConfig { log: Some(Arc::clone(&log)), ..config.store.clone() };
-        let store = open_or_recreate(&data_dir, DataDirPart::Database, || {
-            Ok(Store::open(&data_dir.store_dir(), store_config.clone(), registry)?)
+        let store = open_or_recreate_corrupt_storage(&data_dir, DataDirPart::Database, || {
+            Ok(Store::open(&data_dir.database_dir(), store_config.clone(), registry)?)
         })?;
 
-        let raft_runtime = build_runtime("raft", 1)?;
-        let data_runtime = build_runtime("shards", config.apply_threads.max(2))?;
+        let raft_runtime = build_tokio_runtime("raft", 1)?;
+        let data_runtime = build_tokio_runtime("shards", config.apply_threads.max(2))?;
 
         let stored_identity = data_dir.identity();
         let node = stored_identity.node;
@@ -293,7 +294,7 @@ impl Replication {
 
     /// Returns this node's name if its cluster has other members, or `None` if it is alone or in no
     /// cluster.
-    pub fn name_if_clustered(&self) -> Option<String> {
+    pub fn node_name_if_clustered(&self) -> Option<String> {
         let cluster = self.parts.context.cluster.load_full()?;
         let member = cluster.members.get(&self.parts.context.node)?;
         (cluster.members.len() > 1).then(|| member.name.clone())
@@ -395,7 +396,7 @@ impl Replication {
 
     /// Returns the status of the high-availability (HA) sender pairs that wrote to the shards that
     /// this node leads or has led.
-    pub fn ha_pairs(&self) -> Vec<model::seam::HaPairStatus> {
+    pub fn ha_pair_statuses(&self) -> Vec<model::seam::HaPairStatus> {
         self.parts.context.store.ha_pair_statuses(self.parts.context.clock.now_ms())
     }
 
@@ -410,7 +411,7 @@ impl Replication {
     ) -> Result<(), Failure> {
         let deletion = Deletion { tenant: tenant.clone(), selectors: selectors.to_vec(), range };
         for shard in self.parts.context.shard_map.load().all_shards() {
-            execute_on_leader(
+            route_request_to_shard_leader(
                 &self.parts.local,
                 shard,
                 &Request::Delete { shard, deletion: deletion.clone() },
@@ -423,13 +424,13 @@ impl Replication {
     /// Fences buckets of scrape targets when they pass to a new owner node. On return, every shard
     /// rejects scraped samples from the buckets' former owners. After a failure only some shards
     /// may be fenced; a retry is harmless.
-    pub async fn fence_buckets(&self, fence: &Fence) -> Result<(), Failure> {
+    pub async fn fence_former_scrape_owners(&self, fence: &Fence) -> Result<(), Failure> {
         leader::fence_all_shards(&self.parts.local, fence).await
     }
 
     /// Frees the space of deleted samples in this node's shards: flushes, rewrites pages and
     /// compacts. Replicas on other nodes do this periodically, see `maintenance`.
-    pub async fn clean_deleted(&self) -> Result<(), Failure> {
+    pub async fn reclaim_space_of_deleted_samples(&self) -> Result<(), Failure> {
         let local = Arc::clone(&self.parts.local);
         let cleaned = tokio::task::spawn_blocking(move || {
             local.flush_all_shards()?;
@@ -437,7 +438,7 @@ impl Replication {
                 let outcome = handle
                     .shard
                     .purge_deleted_samples()
-                    .map_err(|error| local.context.prefer_storage_failure(error.into()))?;
+                    .map_err(|error| local.context.replace_with_fatal_storage_error(error.into()))?;
                 if outcome.skipped_pages > 0 {
                     let message =
                         format!("shard {id}: {} pages may still hold deleted samples", outcome.skipped_pages);
@@ -450,7 +451,7 @@ impl Replication {
     }
 
     /// Flushes all shards and the meta group to the database, and purges the WAL.
-    pub async fn flush(&self) -> Result<(), Failure> {
+    pub async fn flush_all_shards(&self) -> Result<(), Failure> {
         let local = Arc::clone(&self.parts.local);
         let flushed = tokio::task::spawn_blocking(move || local.flush_all_shards());
         flushed.await.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
@@ -471,7 +472,7 @@ impl Replication {
 
     /// Sets the runner that evaluates query fragments from other nodes until this node stops. Until
     /// it is set, such requests fail with a retryable error.
-    pub fn set_fragment_runner(&self, runner: Arc<dyn FragmentRunner>) {
+    pub fn set_query_fragment_runner(&self, runner: Arc<dyn FragmentRunner>) {
         *self.fragment_runner.write() = Some(runner);
     }
 
@@ -482,14 +483,14 @@ impl Replication {
 
     /// Returns the wall clock on which a quorum of the nodes agrees. It equals the local clock if
     /// that is correct.
-    pub fn agreed_clock(&self) -> Arc<dyn Clock> {
+    pub fn cluster_wall_clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.parts.agreed_clock) as _
     }
 
     /// Makes a data directory with a corrupt WAL usable again. Each group continues from its
     /// durable state and the intact log entries above it. No node may be running on the directory.
     /// Returns a line per group that describes what was discarded.
-    pub fn salvage(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, ReplicationError> {
+    pub fn salvage_corrupt_wal(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, ReplicationError> {
         salvage::salvage_data_dir(config)
     }
 }
@@ -508,9 +509,9 @@ impl Drop for Replication {
     }
 }
 
-/// Opens a part of the data directory. If it is corrupt and other nodes have all its data, moves it
-/// aside and creates an empty one.
-fn open_or_recreate<T>(
+/// Opens the database or the WAL of the data directory. If it is corrupt and other nodes have all
+/// its data, moves it aside and creates an empty one.
+fn open_or_recreate_corrupt_storage<T>(
     data_dir: &DataDir,
     part: DataDirPart,
     mut open: impl FnMut() -> Result<T, ReplicationError>,
@@ -518,14 +519,14 @@ fn open_or_recreate<T>(
     match open() {
         Err(error) if data_dir.can_rebuild_from_peers(&error) => {
             data_dir.record_corruption(part, &error.to_string())?;
-            data_dir.move_corrupt_parts_aside()?;
+            data_dir.quarantine_corrupt_directories()?;
             open()
         }
         opened => opened,
     }
 }
 
-fn build_runtime(name: &'static str, threads: usize) -> Result<Runtime, ReplicationError> {
+fn build_tokio_runtime(name: &'static str, threads: usize) -> Result<Runtime, ReplicationError> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name(name)

@@ -17,7 +17,7 @@ use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::messages::status::NodeStatus;
 use crate::meta::{self, Cluster};
-use crate::shard::placement::{collect_layout, layout_from_meta};
+use crate::shard::placement::{collect_replica_layout, replica_layout_from_cluster_state};
 use crate::shard::{LocalShards, placement_report};
 
 /// The interval between two checks of the replica placement.
@@ -42,7 +42,7 @@ pub(super) struct MoveScheduler {
 
 impl MoveScheduler {
     /// Places missing replicas and starts the replica moves that are due.
-    pub(super) async fn schedule_moves(
+    pub(super) async fn schedule_replica_moves(
         &mut self,
         local: &LocalShards,
         cluster: &Cluster,
@@ -54,16 +54,17 @@ impl MoveScheduler {
         }
         self.last_check = Some(now);
 
-        let may_balance = cluster.supports_replica_moves() && self.is_ready_to_balance(context, cluster, now);
-        if !may_balance && !layout_from_meta(cluster).needs_replica_changes() {
-            return placement_report::publish_waiting_shards(context, &[]).await;
+        let may_balance =
+            cluster.supports_replica_moves() && self.is_ready_to_rebalance_replicas(context, cluster, now);
+        if !may_balance && !replica_layout_from_cluster_state(cluster).needs_replica_changes() {
+            return placement_report::publish_shards_waiting_for_space(context, &[]).await;
         }
 
-        let mut layout = collect_layout(local, cluster).await.0;
+        let mut layout = collect_replica_layout(local, cluster).await.0;
         #[cfg(feature = "seeded_bugs")]
-        crate::raft::seeded_bugs::hide_sizes_or_zones(&context.log, &mut layout);
+        crate::raft::seeded_bugs::hide_sizes_or_zones_from_placement(&context.log, &mut layout);
         if let Some(command) = meta::add_replicas(cluster, &layout.add_missing_replicas()) {
-            return context.commit_command(&command).await.map(|_| ());
+            return context.commit_meta_command(&command).await.map(|_| ());
         }
 
         let changes = if cluster.supports_replica_moves() {
@@ -71,19 +72,25 @@ impl MoveScheduler {
         } else {
             Vec::new()
         };
-        placement_report::publish_waiting_shards(context, &layout.shards_waiting_for_space()).await?;
+        placement_report::publish_shards_waiting_for_space(context, &layout.shards_waiting_for_space())
+            .await?;
         if changes.is_empty() {
             let has_moves = layout.shards.values().any(ShardReplicas::is_moving);
             self.last_balanced = (may_balance && !has_moves).then_some(now);
             return Ok(());
         }
-        start_moves(context, cluster, &changes).await.map(|_| ())
+        start_replica_moves(context, cluster, &changes).await.map(|_| ())
     }
 
     /// Whether nodes and settings have been stable for long enough to rebalance, and no maintenance
     /// window is active.
-    fn is_ready_to_balance(&mut self, context: &Context, cluster: &Cluster, now: Duration) -> bool {
-        let sites = cluster.placement_sites().into_iter().map(|site| site.node);
+    fn is_ready_to_rebalance_replicas(
+        &mut self,
+        context: &Context,
+        cluster: &Cluster,
+        now: Duration,
+    ) -> bool {
+        let sites = cluster.nodes_eligible_for_replicas().into_iter().map(|site| site.node);
         let inputs = (
             sites.filter(|node| !cluster.lost.contains(node)).collect(),
             cluster.settings.replication_factor(),
@@ -102,7 +109,7 @@ impl MoveScheduler {
     /// Marks a storage node as lost after it was unreachable for too long. Because this node itself
     /// may be cut off, more than half of the storage nodes must respond, and no responding node may
     /// reach it.
-    pub(super) async fn mark_lost_if_confirmed(
+    pub(super) async fn mark_node_lost_if_peers_confirm(
         &mut self,
         local: &LocalShards,
         cluster: &Cluster,
@@ -116,7 +123,7 @@ impl MoveScheduler {
             return Ok(());
         }
 
-        let statuses = local.request_all_statuses().await;
+        let statuses = local.request_all_node_statuses().await;
         let is_storage_node =
             |node: &NodeId| cluster.members.get(node).is_some_and(meta::members::Member::is_storage_node);
         let responding = statuses.keys().filter(|node| is_storage_node(node)).count();
@@ -134,7 +141,7 @@ impl MoveScheduler {
             "a node was unreachable for too long and is considered lost; rebuilding its replicas on other nodes, if there are \
              enough"
         );
-        context.commit_command(&meta::mark_lost(node, member)).await.map(|_| ())
+        context.commit_meta_command(&meta::mark_node_lost(node, member)).await.map(|_| ())
     }
 }
 
@@ -145,7 +152,7 @@ fn is_in_maintenance_window(context: &Context, cluster: &Cluster) -> bool {
 
 /// Returns the replica moves in progress, from the meta state and the statuses of the receiving
 /// nodes.
-pub(super) fn moves_in_progress(
+pub(super) fn replica_moves_in_progress(
     cluster: &Cluster,
     statuses: &BTreeMap<NodeId, Option<NodeStatus>>,
 ) -> Vec<MoveStatus> {
@@ -192,7 +199,7 @@ pub(super) fn moves_in_progress(
 
 /// Commits the start of the replica moves in `changes`. Returns false if the cluster state has
 /// changed meanwhile.
-async fn start_moves(
+async fn start_replica_moves(
     context: &Context,
     cluster: &Cluster,
     changes: &[ReplicaChange],
@@ -202,7 +209,7 @@ async fn start_moves(
     for ReplicaChange { shard, from, to } in changes {
         tracing::info!(shard = shard.0, from = name(*from), to = name(*to), "moving a replica");
     }
-    let is_started = context.commit_command(&command).await?;
+    let is_started = context.commit_meta_command(&command).await?;
     context.wait_for_cluster_change(cluster).await;
     Ok(is_started)
 }
@@ -212,7 +219,7 @@ fn concurrent_change_error() -> Failure {
 }
 
 /// Returns the cluster state. Fails unless all nodes support replica moves.
-fn cluster_supporting_moves(context: &Context) -> Result<std::sync::Arc<Cluster>, Failure> {
+fn require_replica_move_support(context: &Context) -> Result<std::sync::Arc<Cluster>, Failure> {
     let cluster = context.cluster_state()?;
     let outdated = cluster.members.values().find(|member| !member.supports_replica_moves());
     match outdated {
@@ -232,9 +239,9 @@ pub(crate) async fn move_replica(
     to: &str,
 ) -> Result<(), Failure> {
     for _ in 0..MAX_ATTEMPTS {
-        let cluster = cluster_supporting_moves(&local.context)?;
+        let cluster = require_replica_move_support(&local.context)?;
         let nodes = (cluster.resolve_member(from)?, cluster.resolve_member(to)?);
-        let mut layout = collect_layout(local, &cluster).await.0;
+        let mut layout = collect_replica_layout(local, &cluster).await.0;
 
         let replicas = layout.shards.get(&shard);
         let replicas = replicas.ok_or_else(|| Failure::invalid(format!("there is no shard {shard}")))?;
@@ -267,8 +274,8 @@ pub(crate) async fn move_replica(
             return Err(Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY_AFTER));
         }
 
-        // The operator has chosen the target node, so it only has to stay within its space limit,
-        // without the usual headroom.
+        // An administrator has chosen the destination node, so it only has to stay within its space
+        // limit, without the usual headroom.
         if let Some(target) = layout.space.as_mut().and_then(|space| space.nodes.get_mut(&nodes.1)) {
             target.headroom = 0.0;
         }
@@ -280,7 +287,7 @@ pub(crate) async fn move_replica(
         }
 
         let change = ReplicaChange { shard, from: Some(nodes.0), to: Some(nodes.1) };
-        if start_moves(&local.context, &cluster, &[change]).await? {
+        if start_replica_moves(&local.context, &cluster, &[change]).await? {
             return Ok(());
         }
     }
@@ -296,21 +303,25 @@ pub(crate) async fn set_node_drained(
 ) -> Result<(), Failure> {
     let context = &local.context;
     for _ in 0..MAX_ATTEMPTS {
-        let cluster = if drained { cluster_supporting_moves(context)? } else { context.cluster_state()? };
+        let cluster =
+            if drained { require_replica_move_support(context)? } else { context.cluster_state()? };
         let id = cluster.resolve_member(node)?;
         if cluster.drained.contains(&id) == drained {
             return Ok(());
         }
 
         let rejection = drained
-            .then(|| layout_from_meta(&cluster).drain_rejection_reason(id, allow_fewer_zones))
+            .then(|| {
+                replica_layout_from_cluster_state(&cluster).drain_rejection_reason(id, allow_fewer_zones)
+            })
             .flatten();
         if let Some(reason) = rejection {
             return Err(Failure::invalid(format!("node {node} cannot be drained: {reason}")));
         }
 
-        let is_applied =
-            context.commit_command(&meta::set_drained(id, &cluster.members[&id], drained)).await?;
+        let is_applied = context
+            .commit_meta_command(&meta::set_member_drained(id, &cluster.members[&id], drained))
+            .await?;
         context.wait_for_cluster_change(&cluster).await;
         if is_applied {
             return Ok(());
@@ -326,9 +337,10 @@ pub(crate) async fn rebalance_replicas(
     dry_run: bool,
 ) -> Result<Vec<PlannedMove>, Failure> {
     for _ in 0..MAX_ATTEMPTS {
-        let cluster = cluster_supporting_moves(&local.context)?;
-        let (mut layout, loads) = collect_layout(local, &cluster).await;
-        let changes = if dry_run { layout.plan_all_changes() } else { layout.start_replica_changes(true) };
+        let cluster = require_replica_move_support(&local.context)?;
+        let (mut layout, loads) = collect_replica_layout(local, &cluster).await;
+        let changes =
+            if dry_run { layout.plan_all_replica_changes() } else { layout.start_replica_changes(true) };
 
         let name = |node: Option<NodeId>| node.map(|node| cluster.display_name(node)).unwrap_or_default();
         let moves = changes.iter().map(|ReplicaChange { shard, from, to }| PlannedMove {
@@ -339,7 +351,7 @@ pub(crate) async fn rebalance_replicas(
         });
         let moves = moves.collect();
 
-        if dry_run || changes.is_empty() || start_moves(&local.context, &cluster, &changes).await? {
+        if dry_run || changes.is_empty() || start_replica_moves(&local.context, &cluster, &changes).await? {
             return Ok(moves);
         }
     }
@@ -375,7 +387,7 @@ mod tests {
             cluster.members.keys().map(|node| (*node, Some(status_of(*node)))).collect()
         };
 
-        assert_eq!(moves_in_progress(&cluster, &statuses(true, &cluster)), []);
+        assert_eq!(replica_moves_in_progress(&cluster, &statuses(true, &cluster)), []);
 
         let shard = ShardId(1);
         let replica_nodes: Vec<NodeId> =
@@ -396,17 +408,17 @@ mod tests {
         };
         for is_voter in [false, true] {
             assert_eq!(
-                moves_in_progress(&cluster, &statuses(is_voter, &cluster)),
+                replica_moves_in_progress(&cluster, &statuses(is_voter, &cluster)),
                 std::slice::from_ref(&expected)
             );
         }
 
         cluster.replicas.get_mut(&shard).unwrap().retain(|_, placed| !placed.leaving);
-        assert_eq!(moves_in_progress(&cluster, &statuses(true, &cluster)), []);
+        assert_eq!(replica_moves_in_progress(&cluster, &statuses(true, &cluster)), []);
 
         // The move status of a replica that is removed without a replacement has no target node.
         cluster.replicas.get_mut(&shard).unwrap().get_mut(&ReplicaId(999)).unwrap().leaving = true;
-        let moves = moves_in_progress(&cluster, &statuses(true, &cluster));
+        let moves = replica_moves_in_progress(&cluster, &statuses(true, &cluster));
         assert_eq!((moves.len(), moves[0].to.as_str()), (1, ""));
     }
 }

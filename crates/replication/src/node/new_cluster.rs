@@ -1,7 +1,8 @@
-//! Turns copied state into the data directory of a new cluster's node, for snapshots and restores.
+//! Turns data copied from a snapshot or backup into the data directory of a new cluster's node.
 //!
-//! The parts of one restore do not communicate. Each derives the same meta state from the backup, with all parts as members,
-//! which learn each other's names and addresses when they start.
+//! A restore can be split into parts, one per node, which do not communicate. Each derives the same
+//! meta group state from the backup, with all parts as members, which learn each other's names and
+//! addresses when they start.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher as _};
@@ -15,10 +16,10 @@ use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogConfig, LogId, Vote, Wal};
 use storage::{IncomingState, Store, Subject};
 
-use super::recover_offline::applied_mark_with_voters;
+use super::recover_offline::build_raft_state_with_voters;
 use crate::ReplicationError;
 use crate::data_dir::{MembershipState, random_id};
-use crate::maintenance::retention_record::suspend_size_limit;
+use crate::maintenance::retention_record::build_size_limit_suspension_write;
 use crate::meta::Cluster;
 use crate::meta::members::{Member, NodeFacts};
 use crate::meta::restored::RestoredCluster;
@@ -55,20 +56,19 @@ impl RestorePart {
     }
 
     /// Returns the number of data directories over which the restore is spread.
-    pub fn part_count(self) -> u32 {
+    pub fn restore_directory_count(self) -> u32 {
         self.count
     }
 
-    /// Returns whether the data directory of this restore part holds the state of the group
-    /// `subject`.
-    pub fn includes_group(self, subject: Subject) -> bool {
+    /// Returns whether this data directory of a multi-node restore holds the Raft group `subject`.
+    pub fn holds_raft_group(self, subject: Subject) -> bool {
         match subject {
             Subject::Meta => true,
-            Subject::Shard(shard) => self.part_index_of(shard) == self.index,
+            Subject::Shard(shard) => self.restore_directory_index_of_shard(shard) == self.index,
         }
     }
 
-    fn part_index_of(self, shard: ShardId) -> u32 {
+    fn restore_directory_index_of_shard(self, shard: ShardId) -> u32 {
         shard.0 % self.count
     }
 }
@@ -98,7 +98,7 @@ pub(super) struct NewNode<'a> {
     pub(super) member: Member,
     pub(super) part: RestorePart,
     pub(super) mode: RestoreMode,
-    /// The shards that this node's part of the restore holds, each with the source of its state.
+    /// The shards that are restored on this node, each with the location of its data.
     pub(super) shards: BTreeMap<ShardId, ShardLocation>,
 }
 
@@ -110,13 +110,13 @@ impl NewNode<'_> {
         dir: &Path,
         store: Arc<Store>,
     ) -> Result<(NodeId, MembershipState), ReplicationError> {
-        let cluster = self.plan_restored_cluster(store.meta_table().applied_mark().0);
+        let cluster = self.plan_restored_cluster(store.meta_table().applied_index_and_raft_state().0);
         let (node, member) = &cluster.members[self.part.index as usize];
 
         let voters = cluster.members.iter().map(|(node, member)| (ReplicaId(member.meta_replica), *node));
-        let (start, mark) = applied_mark_with_voters(&Target::Meta(Arc::clone(&store)), voters)?;
-        let mut writes = cluster.meta_writes(self.original);
-        writes.extend(suspend_size_limit(store.meta_table())?);
+        let (start, mark) = build_raft_state_with_voters(&Target::Meta(Arc::clone(&store)), voters)?;
+        let mut writes = cluster.restored_cluster_metadata_writes(self.original);
+        writes.extend(build_size_limit_suspension_write(store.meta_table())?);
         store.meta_table().apply_writes(LogIndex(start.index), &writes, &mark)?;
         let mut logs = vec![(ReplicaId(member.meta_replica), start)];
 
@@ -128,8 +128,8 @@ impl NewNode<'_> {
             }
             let shard = store.get_or_open_shard(id, replica)?;
             let (start, mark) =
-                applied_mark_with_voters(&Target::Shard(Arc::clone(&shard)), [(replica, *node)])?;
-            shard.advance_applied_mark(LogIndex(start.index), &mark);
+                build_raft_state_with_voters(&Target::Shard(Arc::clone(&shard)), [(replica, *node)])?;
+            shard.advance_applied_raft_state(LogIndex(start.index), &mark);
             logs.push((replica, start));
             shards.push(shard);
         }
@@ -142,8 +142,9 @@ impl NewNode<'_> {
 
     fn plan_restored_cluster(&self, meta_index: LogIndex) -> RestoredCluster {
         let count = u64::from(self.part.count);
-        // Derive the cluster id from the backup and the options, so that parts of another backup,
-        // or with other options, belong to another cluster and are rejected as peers.
+        // Derive the cluster id from the backup and the options, so that nodes restored from
+        // another backup, or with other options, belong to another cluster and are rejected as
+        // peers.
         let id = match count {
             1 => random_id(),
             _ => hash_to_nonzero_id(&[self.original.id, meta_index.0, count, self.mode as u64]),
@@ -173,7 +174,10 @@ impl NewNode<'_> {
                 _ => ReplicaId(next_replica),
             };
             next_replica += 1;
-            replicas.insert(shard, (replica, members[self.part.part_index_of(shard) as usize].0));
+            replicas.insert(
+                shard,
+                (replica, members[self.part.restore_directory_index_of_shard(shard) as usize].0),
+            );
         }
         RestoredCluster { id, members, replicas, next_replica, mode: self.mode }
     }

@@ -8,8 +8,8 @@ use model::seam::{BoxFuture, ClusterStatus, ClusterView, PlannedMove};
 use model::{Failure, ShardId};
 
 use crate::error::RETRY_AFTER;
-use crate::maintenance::retention_report::status_notes;
-use crate::meta::set_settings;
+use crate::maintenance::retention_report::retention_status_messages;
+use crate::meta::replace_cluster_settings;
 use crate::node::Replication;
 
 /// The number of attempts for a change that conflicts with concurrent changes, and the delay
@@ -36,7 +36,7 @@ impl Operator {
         let timed_out = |_| Err(Failure::unavailable("no response in time", RETRY_AFTER));
         let request = tokio::time::timeout(
             QUEUE_TIMEOUT,
-            coordinator.request_node(id, Self::UNSENT_DATA_REQUEST, Vec::new()),
+            coordinator.send_request_to_node(id, Self::UNSENT_DATA_REQUEST, Vec::new()),
         );
         match request.await.unwrap_or_else(timed_out) {
             Ok(unsent) if unsent.is_empty() => Ok(()),
@@ -60,7 +60,7 @@ impl Operator {
                 .settings_with_changes(changes)
                 .map_err(|error| Failure::invalid(error.to_string()))?;
             if new.values == cluster.settings.values
-                || context.commit_command(&set_settings(&cluster.settings, &new)).await?
+                || context.commit_meta_command(&replace_cluster_settings(&cluster.settings, &new)).await?
             {
                 return Ok(());
             }
@@ -77,7 +77,7 @@ impl ClusterView for Operator {
         ClusterView::cluster_status(&*self.0)
     }
 
-    fn change_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn change_cluster_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move { self.apply_setting_changes(&changes).await })
     }
 
@@ -96,9 +96,9 @@ impl ClusterView for Operator {
         })
     }
 
-    fn operator_notices(&self) -> Vec<String> {
-        let mut all_notes = ClusterView::operator_notices(&*self.0);
-        all_notes.extend(status_notes(&self.0.parts.local));
+    fn admin_status_notices(&self) -> Vec<String> {
+        let mut all_notes = ClusterView::admin_status_notices(&*self.0);
+        all_notes.extend(retention_status_messages(&self.0.parts.local));
         all_notes
     }
 

@@ -1,7 +1,7 @@
 //! Serves peers: routes Raft messages to their groups, writes to local leaders and reads to local replicas.
 //!
 //! Cluster management requests go to `membership`, and query fragments to the runner set by
-//! `Replication::set_fragment_runner`.
+//! `Replication::set_query_fragment_runner`.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -42,7 +42,7 @@ impl PeerHandler {
         Self { parts: Arc::downgrade(parts), fragment_runner }
     }
 
-    fn upgrade_parts(&self) -> Result<Arc<NodeParts>, Failure> {
+    fn node_components_unless_stopping(&self) -> Result<Arc<NodeParts>, Failure> {
         self.parts.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
     }
 }
@@ -55,7 +55,7 @@ impl LocalShards {
         message: Bytes,
     ) -> Result<RaftResponse, Failure> {
         let message = Message::decode(message).map_err(|error| Failure::invalid(error.to_string()))?;
-        let group = self.context.group_by_replica(replica)?;
+        let group = self.context.raft_group_for_replica(replica)?;
         let raft = group.raft();
         let failed = |error: &dyn std::fmt::Display| {
             Failure::unavailable(format!("{}: {error}", group.name), RETRY_AFTER)
@@ -75,12 +75,13 @@ impl LocalShards {
                     }
                 }
 
-                let is_deferred = group.lazy_commit.defer_commit(&mut request);
+                let is_deferred = group.lazy_commit.try_defer_commit_notification(&mut request);
                 let response = raft.append_entries(request).await.map_err(|error| failed(&error))?;
-                // Do not record a deferred commit index: bounded-staleness reads wait for the
-                // recorded index to be applied, even if the leader is never heard from again.
+                // Do not record a commit index that this replica defers applying: bounded-staleness
+                // reads wait for the recorded index to be applied, even if the leader is never
+                // heard from again.
                 if !is_deferred && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    self.context.last_contact.record_contact(replica, LogIndex(committed));
+                    self.context.last_contact.record_leader_contact(replica, LogIndex(committed));
                 }
                 Ok(RaftResponse::Append(response))
             }
@@ -113,7 +114,7 @@ impl LocalShards {
 }
 
 /// Converts a leader's error into the rejection that is sent to peers.
-fn to_read_rejection(error: LeaderError) -> ReadRejection {
+fn leader_error_to_read_rejection(error: LeaderError) -> ReadRejection {
     match error {
         LeaderError::NotLeader(leader) => ReadRejection::NotLeader(leader),
         LeaderError::Failed(failure) => ReadRejection::Failed(failure),
@@ -121,8 +122,8 @@ fn to_read_rejection(error: LeaderError) -> ReadRejection {
 }
 
 impl PeerService for PeerHandler {
-    fn check_admission(&self, from: NodeId, kind: AdmissionKind) -> Result<(), Failure> {
-        self.upgrade_parts()?.context.check_peer_admission(from, kind)
+    fn authorize_peer_call(&self, from: NodeId, kind: AdmissionKind) -> Result<(), Failure> {
+        self.node_components_unless_stopping()?.context.check_peer_admission(from, kind)
     }
 
     fn node_name(&self, from: NodeId) -> String {
@@ -137,7 +138,12 @@ impl PeerService for PeerHandler {
         message: Bytes,
     ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            Ok(self.upgrade_parts()?.local.handle_raft_message(from, group, message).await?.encode())
+            Ok(self
+                .node_components_unless_stopping()?
+                .local
+                .handle_raft_message(from, group, message)
+                .await?
+                .encode())
         })
     }
 
@@ -149,14 +155,14 @@ impl PeerService for PeerHandler {
         _timeout: Duration,
     ) -> BoxFuture<'_, Result<ShardReport, ShardWriteError>> {
         Box::pin(async move {
-            let parts = self.upgrade_parts().map_err(ShardWriteError::Failed)?;
+            let parts = self.node_components_unless_stopping().map_err(ShardWriteError::Failed)?;
             parts.local.write_as_leader(shard, Arc::new(batch)).await
         })
     }
 
-    fn read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
+    fn raft_read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
         Box::pin(async move {
-            let parts = match self.upgrade_parts() {
+            let parts = match self.node_components_unless_stopping() {
                 Ok(parts) => parts,
                 Err(failure) => {
                     return shards.iter().map(|_| Err(ReadRejection::Failed(failure.clone()))).collect();
@@ -164,7 +170,9 @@ impl PeerService for PeerHandler {
             };
             let indexes = shards.into_iter().map(|shard| {
                 let parts = Arc::clone(&parts);
-                async move { parts.local.read_index_as_leader(shard).await.map_err(to_read_rejection) }
+                async move {
+                    parts.local.read_index_as_leader(shard).await.map_err(leader_error_to_read_rejection)
+                }
             });
             futures::future::join_all(indexes).await
         })
@@ -176,39 +184,46 @@ impl PeerService for PeerHandler {
         requirement: ReadRequirement,
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
         Box::pin(async move {
-            let parts = self.upgrade_parts()?;
+            let parts = self.node_components_unless_stopping()?;
             let handle = parts.local.wait_for_replica(shard).await?;
             match requirement {
                 ReadRequirement::Applied(index) => {
                     handle.group.wait_applied(index, parts.context.config.leader_wait).await?
                 }
                 ReadRequirement::MaxStaleness(age) => {
-                    parts.local.wait_until_fresh(shard, &handle, age).await?
+                    parts.local.wait_until_replica_is_fresh(shard, &handle, age).await?
                 }
             }
             Ok(handle.shard.series_reader())
         })
     }
 
-    fn read_budget(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
+    fn query_budget_for_peer_read(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
         match &*self.fragment_runner.read() {
-            Some(runner) => runner.budget_for_remote_read(tenant, limits),
-            // There is no fragment runner while the node is starting or stopping, so use a
-            // standalone budget.
+            Some(runner) => runner.budget_for_peer_read(tenant, limits),
+            // Nothing evaluates query fragments while the node is starting or stopping, so use a
+            // standalone memory budget.
             None => QueryBudget::new(limits.memory_bytes),
         }
     }
 
-    fn evaluate_fragment(&self, _from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn evaluate_query_fragment(
+        &self,
+        _from: NodeId,
+        fragment: Bytes,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let runner = self.fragment_runner.read().clone();
         Box::pin(async move {
-            if let Some(response) =
-                coordination::handle_peer_request(&self.upgrade_parts()?.coordinator, &fragment).await
+            if let Some(response) = coordination::handle_peer_request(
+                &self.node_components_unless_stopping()?.coordinator,
+                &fragment,
+            )
+            .await
             {
                 return response;
             }
-            // Without a runner the node is starting or stopping, and another replica may serve the
-            // fragment.
+            // The fragment runner is missing only while the node is starting or stopping; another
+            // replica may evaluate the query fragment.
             let no_runner =
                 || Failure::unavailable("this node currently evaluates no query fragments", RETRY_AFTER);
             runner.ok_or_else(no_runner)?.run_encoded_fragment(fragment.into()).await
@@ -217,7 +232,9 @@ impl PeerService for PeerHandler {
 
     fn handle_meta_request(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let from = from.clone();
-        Box::pin(async move { handlers::handle_cluster_request(&*self.upgrade_parts()?, &from, &body).await })
+        Box::pin(async move {
+            handlers::handle_cluster_request(&*self.node_components_unless_stopping()?, &from, &body).await
+        })
     }
 
     fn open_snapshot(
@@ -227,8 +244,8 @@ impl PeerService for PeerHandler {
     ) -> BoxFuture<'_, Result<SnapshotParts, Failure>> {
         Box::pin(async move {
             match FileRequest::decode(&descriptor) {
-                Some(request) => request.serve_file(&self.upgrade_parts()?.context),
-                None => catch_up::serve_snapshot(&self.upgrade_parts()?.local, &descriptor),
+                Some(request) => request.serve_day_file(&self.node_components_unless_stopping()?.context),
+                None => catch_up::serve_snapshot(&self.node_components_unless_stopping()?.local, &descriptor),
             }
         })
     }

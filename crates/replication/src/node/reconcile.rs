@@ -39,7 +39,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Spawns the task that reconciles the groups led by this node with the meta state, until the node
 /// stops.
-pub(crate) fn spawn_reconciler(local: &Arc<LocalShards>) {
+pub(crate) fn spawn_raft_group_reconciler(local: &Arc<LocalShards>) {
     let local = Arc::clone(local);
     local.context.raft.data_runtime.clone().spawn(async move {
         let mut last_balanced = local.context.clock.monotonic_time();
@@ -59,9 +59,10 @@ pub(crate) fn spawn_reconciler(local: &Arc<LocalShards>) {
             }
 
             let Some(cluster) = local.context.cluster.load_full() else { continue };
-            unreachable_rounds = count_unreachable_rounds(&local.context, &cluster, &unreachable_rounds);
+            unreachable_rounds =
+                count_unreachable_rounds_per_node(&local.context, &cluster, &unreachable_rounds);
             if let Err(failure) =
-                reconcile_led_groups(&local, &cluster, &unreachable_rounds, &mut mover).await
+                reconcile_locally_led_raft_groups(&local, &cluster, &unreachable_rounds, &mut mover).await
             {
                 tracing::info!(error = %failure, "a Raft group does not match the cluster state yet");
             }
@@ -81,7 +82,7 @@ pub(crate) fn spawn_reconciler(local: &Arc<LocalShards>) {
 
 /// Counts for each member the consecutive rounds in which it has been unreachable for too long.
 /// Counting rounds lets a process that was frozen hear from its peers before it acts.
-fn count_unreachable_rounds(
+fn count_unreachable_rounds_per_node(
     context: &Context,
     cluster: &Cluster,
     previous: &BTreeMap<NodeId, u32>,
@@ -98,7 +99,7 @@ fn count_unreachable_rounds(
         .collect()
 }
 
-async fn reconcile_led_groups(
+async fn reconcile_locally_led_raft_groups(
     local: &LocalShards,
     cluster: &Cluster,
     unreachable_rounds: &BTreeMap<NodeId, u32>,
@@ -121,17 +122,17 @@ async fn reconcile_led_groups(
         for (node, _) in unreachable_rounds.iter().filter(|(_, count)| **count >= UNREACHABLE_ROUNDS) {
             let member = &cluster.members[node];
             if member.is_storage_node() {
-                mover.mark_lost_if_confirmed(local, cluster, *node).await?;
+                mover.mark_node_lost_if_peers_confirm(local, cluster, *node).await?;
                 continue;
             }
             tracing::info!(
                 node = member.name,
                 "removing a node without storage that was unreachable for too long"
             );
-            context.commit_command(&meta::remove_member(*node, member)).await?;
+            context.commit_meta_command(&meta::remove_member(*node, member)).await?;
         }
 
-        mover.schedule_moves(local, cluster).await?;
+        mover.schedule_replica_moves(local, cluster).await?;
     }
 
     let reconciled = context.running_shards().into_iter().filter_map(|(shard, group)| {
@@ -153,7 +154,7 @@ async fn reconcile_led_groups(
 /// Chooses the voters of the meta group. Lost nodes are left out as long as enough other nodes
 /// remain.
 fn voters(cluster: &Cluster, current_voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let all_sites = cluster.placement_sites();
+    let all_sites = cluster.nodes_eligible_for_replicas();
     let live_sites: Vec<_> =
         all_sites.iter().filter(|site| !cluster.lost.contains(&site.node)).cloned().collect();
     let from_all = meta_voters(&all_sites, current_voters);
@@ -161,8 +162,8 @@ fn voters(cluster: &Cluster, current_voters: &BTreeSet<NodeId>) -> BTreeSet<Node
     if from_live.len() < from_all.len() { from_all } else { from_live }
 }
 
-/// Deletes the records of leaving replicas that the group has dropped. Their nodes then delete the
-/// data.
+/// Deletes from the cluster state the leaving replicas that their Raft group has already removed.
+/// Their nodes then delete the data.
 async fn finish_replica_removals(
     context: &Context,
     shard: ShardId,
@@ -171,7 +172,7 @@ async fn finish_replica_removals(
 ) -> Result<(), Failure> {
     for (replica, placed) in leaving {
         if group.leader_term().is_some() && group.has_removed_replica(replica.0) {
-            context.commit_command(&meta::delete_replica_record(shard, replica, placed)).await?;
+            context.commit_meta_command(&meta::delete_replica_record(shard, replica, placed)).await?;
         }
     }
     Ok(())
@@ -273,8 +274,9 @@ async fn balance_leadership(local: &LocalShards) -> Result<(), Failure> {
         }
     }
 
-    // The local view omits the shards that have no replica here, so other nodes look less loaded
-    // than they are. If even this view needs no transfer, skip the status requests.
+    // The leader counts in `load` omit the shards that have no replica here, so other nodes look
+    // less loaded than they are. If even these counts call for no leadership transfer, skip
+    // requesting the other nodes' status.
     if next_leadership_transfer(context.node, &led, &load).is_none() {
         return Ok(());
     }
@@ -282,7 +284,7 @@ async fn balance_leadership(local: &LocalShards) -> Result<(), Failure> {
     let mut load = BTreeMap::new();
     let mut eligible = BTreeSet::new();
     let cluster = context.cluster.load_full();
-    for (node, status) in local.request_all_statuses().await {
+    for (node, status) in local.request_all_node_statuses().await {
         for (shard, id, placed) in cluster.iter().flat_map(|cluster| cluster.replicas_on(node)) {
             let Some(view) = status.replicas.get(&id.0) else { continue };
             *load.entry(node).or_insert(0) += usize::from(view.is_leader);
@@ -339,7 +341,7 @@ impl LocalShards {
     /// space.
     async fn replicas_eligible_to_lead(&self, require_space: bool) -> BTreeSet<u64> {
         let statuses = self
-            .request_all_statuses()
+            .request_all_node_statuses()
             .await
             .into_values()
             .filter(|status| !(require_space && status.is_disk_full()));

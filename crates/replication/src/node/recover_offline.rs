@@ -32,9 +32,11 @@ impl Replication {
     /// Turns the stopped node in the data directory of `config` into a single-node cluster,
     /// regardless of the other nodes of its cluster. Returns sentences that describe what was done
     /// and which data may be missing. An interrupted recovery can be repeated.
-    pub fn recover_offline(config: &ReplicationConfig) -> Result<Vec<String>, ReplicationError> {
+    pub fn recover_as_single_node_cluster(
+        config: &ReplicationConfig,
+    ) -> Result<Vec<String>, ReplicationError> {
         let data_dir = DataDir::open_to_recover(&config.data_dir)?;
-        let reject = |reason: &str| data_dir.rejection_error(reason);
+        let reject = |reason: &str| data_dir.data_dir_rejected_error(reason);
         let identity = data_dir.identity();
         let MembershipState::Member { meta_replica, .. } = identity.membership else {
             return Err(reject("it belongs to no cluster; there is nothing to recover"));
@@ -46,12 +48,12 @@ impl Replication {
         let log =
             Wal::open(Arc::new(files), config.log.clone(), Arc::new(SystemClock::new()), &mut registry)?;
         let store_config = StoreConfig { log: Some(Arc::clone(&log)), ..config.store.clone() };
-        let store = Store::open(&data_dir.store_dir(), store_config, &mut registry)?;
+        let store = Store::open(&data_dir.database_dir(), store_config, &mut registry)?;
 
         let pool = ApplyPool::start(1)?;
         let meta = Target::Meta(Arc::clone(&store));
         replay_log(&log, &pool, &meta, meta_replica, "the meta group")?;
-        let cluster = meta::read_cluster(store.meta_table())?
+        let cluster = meta::read_cluster_state(store.meta_table())?
             .ok_or_else(|| reject("it holds no cluster state: this node had only just joined"))?;
         if cluster.members.len() == 1 && !data_dir.is_recovering()? {
             return Err(reject("its node is already the only member of its cluster: start it"));
@@ -112,7 +114,7 @@ fn replay_shards(
 ) -> Result<(Vec<String>, Vec<RecoveredShard>), ReplicationError> {
     let recorded_replica = cluster.members.get(&identity.node).map(|member| member.meta_replica);
     if recorded_replica != Some(meta_replica) {
-        return Err(data_dir.rejection_error(
+        return Err(data_dir.data_dir_rejected_error(
             "its replicas were being rebuilt because its data was stale: recover another node, or restore a snapshot",
         ));
     }
@@ -126,7 +128,7 @@ fn replay_shards(
         if let Some(replica) = local_replicas.get(&shard) {
             let target = Target::Shard(store.get_or_open_shard(shard, *replica)?);
             let uncommitted = replay_log(log, pool, &target, replica.0, &format!("shard {shard}"))?;
-            if target.applied_mark()?.last.is_some() {
+            if target.last_applied_state()?.last.is_some() {
                 survivor.replica = Some(*replica);
             }
             if uncommitted > 0 {
@@ -155,14 +157,14 @@ fn replay_log(
     replica: u64,
     name: &str,
 ) -> Result<u64, ReplicationError> {
-    let failed = |reason: &dyn std::fmt::Display| ReplicationError::group_error(name, reason);
+    let failed = |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(name, reason);
     let state = log.group_state(GroupId(replica)).map_err(|error| {
         failed(&format!("{error}; run `isobar tsdb salvage` on the directory, then try again"))
     })?;
 
     let last = state.last.map_or(0, |last| last.index);
     let committed_index = state.committed.map_or(0, |committed| committed.index);
-    let mut mark = target.applied_mark()?;
+    let mut mark = target.last_applied_state()?;
     let first = mark.last.as_ref().map_or(0, |last| last.index() + 1);
     let mut next_index = first.max(state.first);
     if mark.last.is_some() && next_index > first && first <= last {
@@ -181,7 +183,7 @@ fn replay_log(
 
         next_index += entries.len() as u64;
         let (done, wait) = tokio::sync::oneshot::channel();
-        pool.submit_job(replica, ApplyJob { target: target.clone(), mark, entries, done });
+        pool.submit_apply_job(replica, ApplyJob { target: target.clone(), mark, entries, done });
         let applied = wait.blocking_recv().map_err(|error| failed(&error))?;
         mark = applied.map_err(|unapplied| failed(&unapplied.error))?;
     }
@@ -215,19 +217,19 @@ fn create_single_node_cluster(
         replicas.insert(shard, replica);
         let handle = store.get_or_open_shard(shard, replica)?;
         let (log_id, mark) =
-            applied_mark_with_sole_voter(&Target::Shard(Arc::clone(&handle)), replica, node)?;
-        handle.advance_applied_mark(LogIndex(log_id.index), &mark);
+            build_raft_state_with_sole_voter(&Target::Shard(Arc::clone(&handle)), replica, node)?;
+        handle.advance_applied_raft_state(LogIndex(log_id.index), &mark);
         log_starts.push((replica, log_id));
         shards.push(handle);
     }
 
     let (log_id, mark) =
-        applied_mark_with_sole_voter(&Target::Meta(Arc::clone(store)), ReplicaId(meta_replica), node)?;
+        build_raft_state_with_sole_voter(&Target::Meta(Arc::clone(store)), ReplicaId(meta_replica), node)?;
     log_starts.push((ReplicaId(meta_replica), log_id));
     let mut member = cluster.members.get(&identity.node).cloned().unwrap_or_default();
     member.facts = NodeFacts::default();
     let writes =
-        meta::single_node_cluster_writes(cluster, cluster_id, node, &member, &replicas, next_replica);
+        meta::meta_writes_to_become_single_node(cluster, cluster_id, node, &member, &replicas, next_replica);
     store.meta_table().apply_writes(LogIndex(log_id.index), &writes, &mark)?;
     store.flush(&shards)?;
 
@@ -244,27 +246,28 @@ fn create_single_node_cluster(
 /// Builds the membership entry that follows the last applied entry of `target` and makes `replica`
 /// the only voter. Returns its log id and the encoded [`AppliedMark`] that results from applying
 /// it.
-fn applied_mark_with_sole_voter(
+fn build_raft_state_with_sole_voter(
     target: &Target,
     replica: ReplicaId,
     node: NodeId,
 ) -> Result<(LogId, Vec<u8>), ReplicationError> {
-    applied_mark_with_voters(target, [(replica, node)])
+    build_raft_state_with_voters(target, [(replica, node)])
 }
 
 /// Builds the membership entry that follows the last applied entry of `target` and sets its
 /// `voters`. Returns its log id and the encoded [`AppliedMark`] that results from applying it.
-pub(super) fn applied_mark_with_voters(
+pub(super) fn build_raft_state_with_voters(
     target: &Target,
     voters: impl IntoIterator<Item = (ReplicaId, NodeId)>,
 ) -> Result<(LogId, Vec<u8>), ReplicationError> {
     let peers: BTreeMap<u64, Peer> =
         voters.into_iter().map(|(replica, node)| (replica.0, Peer { node: node.0 })).collect();
-    let last = target.applied_mark()?.last;
-    let last = last.ok_or_else(|| ReplicationError::group_error("a group", "it has applied nothing yet"))?;
+    let last = target.last_applied_state()?.last;
+    let last =
+        last.ok_or_else(|| ReplicationError::raft_group_error("a group", "it has applied nothing yet"))?;
     let log_id = LogId { index: last.index() + 1, ..to_wal_log_id(&last) };
     let membership = Membership::new(vec![peers.keys().copied().collect()], peers)
-        .map_err(|error| ReplicationError::group_error("a group", error))?;
+        .map_err(|error| ReplicationError::raft_group_error("a group", error))?;
     let membership = StoredMembership::new(Some(to_raft_log_id(log_id)), membership);
     Ok((log_id, AppliedMark { last: Some(to_raft_log_id(log_id)), membership }.encode()))
 }

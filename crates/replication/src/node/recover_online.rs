@@ -46,7 +46,7 @@ pub struct RecoveryOptions {
 impl Replication {
     /// Removes lost nodes, and recovers the groups that have no quorum without them. Returns a
     /// report with one line for each step taken.
-    pub fn recover_online(
+    pub fn recover_cluster_from_node_loss(
         &self,
         options: RecoveryOptions,
     ) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
@@ -59,12 +59,12 @@ pub(crate) async fn recover_lost_nodes(
     options: RecoveryOptions,
 ) -> Result<Vec<String>, Failure> {
     let cluster = membership.context.cluster_state()?;
-    let lost = resolve_lost_nodes(&membership, &cluster, &options.lost).await?;
+    let lost = resolve_lost_node_ids(&membership, &cluster, &options.lost).await?;
     let mut recovery = Recovery { membership, options, lost, report: Vec::new() };
 
-    let logs = recovery.collect_survivor_logs(&cluster).await?;
+    let logs = recovery.fetch_surviving_raft_logs(&cluster).await?;
     if !recovery.options.accept_data_loss {
-        return Err(Failure::invalid(recovery.describe_plan(&cluster, &logs)));
+        return Err(Failure::invalid(recovery.format_recovery_plan(&cluster, &logs)));
     }
 
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
@@ -91,7 +91,7 @@ pub(crate) async fn recover_lost_nodes(
 
 /// Resolves the names of the lost nodes to ids. Accepts nodes that an earlier recovery has removed,
 /// and rejects nodes that still respond.
-async fn resolve_lost_nodes(
+async fn resolve_lost_node_ids(
     membership: &Membership,
     cluster: &Cluster,
     names: &[String],
@@ -106,7 +106,7 @@ async fn resolve_lost_nodes(
         lost.push(node);
     }
 
-    let statuses = membership.local.request_all_statuses().await;
+    let statuses = membership.local.request_all_node_statuses().await;
     // Reject the recovery if a surviving node's disk is full, because a recovered replica restarts,
     // which needs disk space.
     if let Some((node, _)) =
@@ -150,7 +150,7 @@ struct Recovery {
 }
 
 impl Recovery {
-    fn describe_plan(&self, cluster: &Cluster, logs: &[ReplicaLog]) -> String {
+    fn format_recovery_plan(&self, cluster: &Cluster, logs: &[ReplicaLog]) -> String {
         let mut lines =
             vec![format!("this permanently removes {} from the cluster", self.options.lost.join(", "))];
         for group in
@@ -176,7 +176,7 @@ impl Recovery {
     async fn run_remaining_recovery_steps(&mut self) -> Result<(), Failure> {
         let local = Arc::clone(&self.membership.local);
         let cluster = local.context.cluster_state()?;
-        let logs = self.collect_survivor_logs(&cluster).await?;
+        let logs = self.fetch_surviving_raft_logs(&cluster).await?;
         let shards = cluster.map.all_shards();
 
         let mut empty = shards.clone();
@@ -192,7 +192,7 @@ impl Recovery {
         }
 
         if let Assessment::RecoverFrom(best) = assess_group_for_recovery(&logs, Subject::Meta) {
-            self.check_stateless_nodes(&cluster, best).await?;
+            self.reject_stateless_nodes_with_newer_log(&cluster, best).await?;
             self.report.push(self.promote_replica(best).await?);
             return Err(Failure::unavailable("waiting for a leader of the meta group", RETRY_AFTER));
         }
@@ -211,13 +211,13 @@ impl Recovery {
         self.report.extend(promotions.iter().flatten().cloned());
         promotions.into_iter().try_for_each(|promotion| promotion.map(|_| ()))?;
 
-        let probes: Vec<_> = shards.iter().map(|shard| local.read_index(*shard)).collect();
+        let probes: Vec<_> = shards.iter().map(|shard| local.request_raft_read_index(*shard)).collect();
         join_all(probes).await.into_iter().try_for_each(|probe| probe.map(|_| ()))
     }
 
     async fn remove_lost_nodes(&mut self, cluster: &Cluster, empty: &[ShardId]) -> Result<(), Failure> {
         let context = &self.membership.context;
-        if context.commit_command(&meta::remove_lost_members(cluster, &self.lost, empty)).await? {
+        if context.commit_meta_command(&meta::remove_lost_members(cluster, &self.lost, empty)).await? {
             let nodes = self.options.lost.join(", ");
             tracing::warn!(%nodes, empty_shards = format_shard_list(empty), "removed lost nodes on an operator's request");
             self.report.push(format!("removed {nodes}; they can rejoin only with empty data directories"));
@@ -241,10 +241,14 @@ impl Recovery {
     /// Fails if a stateless node has a newer meta log than `best`, the log chosen for the recovery.
     /// Such a node cannot lead the meta group, and must not keep entries that the recovery
     /// discards.
-    async fn check_stateless_nodes(&self, cluster: &Cluster, best: &ReplicaLog) -> Result<(), Failure> {
+    async fn reject_stateless_nodes_with_newer_log(
+        &self,
+        cluster: &Cluster,
+        best: &ReplicaLog,
+    ) -> Result<(), Failure> {
         for (node, member) in cluster.members.iter().filter(|(_, member)| !member.is_storage_node()) {
             // A stopped stateless node does not matter: it is a new member at its next start.
-            if self.membership.local.request_status(*node).await.is_some()
+            if self.membership.local.request_node_status(*node).await.is_some()
                 && self
                     .fetch_replica_logs(*node, &[])
                     .await?
@@ -262,7 +266,7 @@ impl Recovery {
 
     /// Collects the logs of all surviving storage nodes. Each node must respond, because it may
     /// have the longest log.
-    async fn collect_survivor_logs(&self, cluster: &Cluster) -> Result<Vec<ReplicaLog>, Failure> {
+    async fn fetch_surviving_raft_logs(&self, cluster: &Cluster) -> Result<Vec<ReplicaLog>, Failure> {
         let removed: Vec<NodeId> = cluster.removed.keys().copied().collect();
         let survivors =
             cluster.storage_members().map(|(node, _)| node).filter(|node| !self.lost.contains(node));
@@ -284,7 +288,7 @@ impl Recovery {
     async fn send_request(&self, node: NodeId, request: RecoveryRequest) -> Result<Response, Failure> {
         let context = &self.membership.context;
         let response = if node == context.node {
-            survivor::handle_recovery_request(&self.membership, request).await
+            survivor::respond_to_quorum_recovery_request(&self.membership, request).await
         } else {
             context.send_request(node, &Request::Recovery(request), COMMIT_RPC_TIMEOUT).await
         };

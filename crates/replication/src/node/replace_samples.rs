@@ -6,7 +6,7 @@ use model::{Failure, Labels, ShardId, TenantId, TimeRange};
 use super::Replication;
 use crate::data_dir::random_id;
 use crate::messages::{Replacement, Request};
-use crate::shard::leader::execute_on_leader;
+use crate::shard::leader::route_request_to_shard_leader;
 
 impl Replication {
     /// Returns the shard that stores a series at `timestamp`.
@@ -28,9 +28,10 @@ impl Replication {
         let local = &self.parts.local;
         let id = random_id();
         let replacement = Replacement { id, tenant: tenant.clone(), series, range };
-        execute_on_leader(local, shard, &Request::BeginReplacement { shard, replacement }).await?;
+        route_request_to_shard_leader(local, shard, &Request::BeginReplacement { shard, replacement })
+            .await?;
         let written = write.await?;
-        execute_on_leader(local, shard, &Request::EndReplacement { shard, id }).await?;
+        route_request_to_shard_leader(local, shard, &Request::EndReplacement { shard, id }).await?;
         Ok(written)
     }
 }

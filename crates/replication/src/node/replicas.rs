@@ -12,12 +12,12 @@ use crate::shard::admission::SeriesAdmission;
 impl Replication {
     /// Sets the admission control for new series in the shards that this node leads. Only the first
     /// call has an effect.
-    pub fn set_series_admission(&self, admission: Arc<dyn SeriesAdmission>) {
+    pub fn set_series_admission_control(&self, admission: Arc<dyn SeriesAdmission>) {
         self.parts.local.admission.get_or_init(|| admission);
     }
 
-    /// Returns the shards that this node leads, with their terms.
-    pub fn led_shards(&self) -> Vec<(Arc<Shard>, u64)> {
+    /// Returns the shards that this node leads, each with its Raft term.
+    pub fn shards_led_by_this_node(&self) -> Vec<(Arc<Shard>, u64)> {
         let shards = self.parts.local.ready_shards().into_iter();
         shards
             .filter_map(|(_, handle)| Some((Arc::clone(&handle.shard), handle.group.leader_term()?)))
@@ -47,7 +47,10 @@ impl Replication {
         let not_ready =
             || Failure::unavailable(format!("the replica of shard {shard} is not ready"), RETRY_AFTER);
         let handle = local.ready_replica(shard).ok_or_else(not_ready)?;
-        handle.group.wait_applied(local.read_index(shard).await?, local.context.config.leader_wait).await?;
+        handle
+            .group
+            .wait_applied(local.request_raft_read_index(shard).await?, local.context.config.leader_wait)
+            .await?;
         Ok(Arc::clone(&handle.shard))
     }
 }

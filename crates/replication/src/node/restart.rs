@@ -22,7 +22,7 @@ use crate::membership::{self, Membership};
 use crate::raft::group::Group;
 use crate::raft::target::Target;
 use crate::shard::restarts::{BACKOFF_RANGE, COMMIT_STALL_TIMEOUT, restart_backoff};
-use crate::shard::start::{serve_when_caught_up, start_replica};
+use crate::shard::start::{serve_replica_when_caught_up, start_replica};
 use crate::shard::{LocalShards, ShardState, catch_up};
 
 /// The interval between two checks for stopped replicas.
@@ -58,7 +58,7 @@ async fn stop_all_replicas(local: &Arc<LocalShards>, reason: &str) {
     crate::node::reconcile::transfer_all_leaderships(local).await;
     let groups: Vec<Arc<Group>> = local.context.groups.read().values().cloned().collect();
     futures::future::join_all(groups.iter().map(|group| group.stop())).await;
-    local.notify_state_change();
+    local.notify_group_state_change();
 }
 
 fn restart_failed_replicas(membership: &Arc<Membership>) {
@@ -97,7 +97,7 @@ impl Context {
         let committed = group.commit_index_if_pending()?;
         let is_sole_voter = group.membership().voter_ids().count() < 2;
         // If the members lack disk space, no other leader could commit either.
-        let lacks_space = match group.apply_target() {
+        let lacks_space = match group.state_machine() {
             Target::Shard(shard) => self.disk_full_error(shard.id(), group).is_some(),
             Target::Meta(_) => false,
         };
@@ -124,13 +124,13 @@ async fn restart_with_backoff(
 
     tracing::error!(group = %name, %reason, again_in = ?backoff, "a replica has stopped; other replicas lead, and it restarts automatically");
     let message = format!("the local replica of {name} has stopped: {reason}");
-    let shard = match group.apply_target() {
+    let shard = match group.state_machine() {
         Target::Shard(shard) => Some(shard.id()),
         Target::Meta(_) => None,
     };
     membership.local.restarts.record_stopped(group.id.0, shard, message.clone());
     if let Some(shard) = shard {
-        membership.local.set_state(shard, ShardState::Failed(message));
+        membership.local.set_shard_state(shard, ShardState::Failed(message));
     }
 
     if delay_election {
@@ -152,7 +152,7 @@ async fn restart_with_backoff(
             Err(error) if error.is_corruption() && shard.is_some() => {
                 tracing::error!(group = %name, %error, "a stopped replica cannot be restarted");
                 let Some(shard) = shard else { return };
-                membership.local.set_state(shard, ShardState::Failed(error.to_string()));
+                membership.local.set_shard_state(shard, ShardState::Failed(error.to_string()));
                 return membership.local.corrupt.record_corruption(group.id.0, shard, &error.to_string());
             }
             Err(error) => {
@@ -174,14 +174,14 @@ pub(super) async fn restart_replica(
     while_stopped: impl Future<Output = ()>,
 ) -> Result<(), ReplicationError> {
     let group_id = old.id;
-    let failed = |failure: Failure| ReplicationError::group_error(old.name.clone(), failure);
+    let failed = |failure: Failure| ReplicationError::raft_group_error(old.name.clone(), failure);
 
     // Wait for any snapshot fetch of this replica to finish first.
     let _guard = old.catch_up_lock().lock().await;
     {
         let mut groups = membership.context.groups.write();
         if groups.get(&group_id.0).is_some_and(|current| !Arc::ptr_eq(current, old)) {
-            // The replica has already been restarted by the repair of a quarantined replica.
+            // The replica was quarantined, and its repair has already restarted it.
             return Ok(());
         }
         groups.remove(&group_id.0);
@@ -190,11 +190,16 @@ pub(super) async fn restart_replica(
     old.stop_and_drain(&membership.context.raft.pool).await;
     while_stopped.await;
 
-    match old.apply_target().clone() {
+    match old.state_machine().clone() {
         Target::Shard(shard) => {
             let id = shard.id();
             let replica = ReplicaId(group_id.0);
-            let reloaded = membership.context.raft.pool.run_blocking(move || shard.reload(replica)).await;
+            let reloaded = membership
+                .context
+                .raft
+                .pool
+                .run_blocking(move || shard.reload_state_from_disk(replica))
+                .await;
             reloaded.map_err(failed)??;
             let (group, opened) = start_replica(&membership.local, id, replica, None).await?;
             if membership.local.quarantine.contains(group_id.0) {
@@ -204,12 +209,12 @@ pub(super) async fn restart_replica(
             }
 
             suspend_campaigning(&membership.context, &group, delay_election);
-            membership.local.set_state(id, ShardState::Starting);
+            membership.local.set_shard_state(id, ShardState::Starting);
             let local = Arc::clone(&membership.local);
             // Wait for the catch-up in the background, because it may depend on other nodes. The
             // replica serves once it has caught up.
             membership.context.raft.data_runtime.spawn(async move {
-                if let Err(error) = serve_when_caught_up(&local, id, group, opened).await {
+                if let Err(error) = serve_replica_when_caught_up(&local, id, group, opened).await {
                     tracing::warn!(shard = id.0, %error, "a replica stopped before it had caught up");
                 }
             });
@@ -229,24 +234,25 @@ pub(super) async fn restart_replica(
             membership.context.meta.store(Some(Arc::clone(&group)));
 
             let task_membership = Arc::clone(membership);
-            // Start a new task to follow the meta state, because the previous one ended with the
-            // old group.
+            // Start a new task to apply changes of the cluster state, because the previous task
+            // ended with the old replica of the meta group.
             membership
                 .context
                 .raft
                 .data_runtime
-                .spawn(async move { follow_meta_state_with_retry(&task_membership, &group).await });
+                .spawn(async move { apply_cluster_state_changes_with_retry(&task_membership, &group).await });
         }
     }
 
-    membership.local.notify_state_change();
+    membership.local.notify_group_state_change();
     Ok(())
 }
 
-/// Follows the meta state for as long as its group runs, retrying after errors.
-async fn follow_meta_state_with_retry(membership: &Arc<Membership>, meta: &Arc<Group>) {
+/// Applies changes of the cluster state to this node for as long as the meta group `meta` runs,
+/// retrying after errors.
+async fn apply_cluster_state_changes_with_retry(membership: &Arc<Membership>, meta: &Arc<Group>) {
     let mut attempts = 0;
-    while let Err(error) = membership::follow_meta_state(membership, meta).await {
+    while let Err(error) = membership::watch_and_apply_cluster_state(membership, meta).await {
         if meta.has_stopped() {
             return;
         }

@@ -13,12 +13,12 @@ use super::Replication;
 use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use crate::config::DATA_FORMAT;
 use crate::data_dir::{
-    DirectoryLock, Identity, RESTORING, lock_dir, rejection_error, restrict_to_owner, write_identity,
+    DirectoryLock, Identity, RESTORING, data_dir_rejected_error, lock_dir, restrict_to_owner, write_identity,
 };
 use crate::meta::settings::{ClusterSettings, RestoreMode};
 use crate::{ReplicationError, meta};
 
-/// A locked data directory that is being restored. No node starts on it before [`RestoreDir::finish`].
+/// A locked data directory that is being restored. No node starts on it before [`RestoreDir::finish_restore`].
 #[derive(Debug)]
 pub struct RestoreDir {
     dir: PathBuf,
@@ -33,7 +33,7 @@ impl RestoreDir {
         for entry in fs::read_dir(dir).map_err(failed())? {
             let name = entry.map_err(failed())?.file_name();
             if !dir.join(RESTORING).is_dir() && name != "lost+found" && name != "LOCK" {
-                return Err(rejection_error(
+                return Err(data_dir_rejected_error(
                     dir,
                     format!("it is not empty (it holds {}); restore into a new directory", name.display()),
                 ));
@@ -52,18 +52,21 @@ impl RestoreDir {
     }
 
     /// Opens the staging area into which the state of a group is downloaded.
-    pub fn open_incoming_state(&self, subject: Subject) -> Result<IncomingState, StorageError> {
-        IncomingState::open(&self.dir.join(RESTORING).join(subject.group_number().to_string()), subject)
+    pub fn open_download_staging_area(&self, subject: Subject) -> Result<IncomingState, StorageError> {
+        IncomingState::open(&self.dir.join(RESTORING).join(subject.raft_group_number().to_string()), subject)
     }
 
-    /// Completes the restore: builds the data directory from the downloaded states of the groups of
-    /// `part`. Blocks.
-    pub fn finish(self, part: RestorePart, mode: RestoreMode) -> Result<(), ReplicationError> {
+    /// Completes the restore: builds the data directory from the downloaded states of the Raft
+    /// groups that `part` selects. Performs blocking I/O.
+    pub fn finish_restore(self, part: RestorePart, mode: RestoreMode) -> Result<(), ReplicationError> {
         let dir = &self.dir;
         let failed = || ReplicationError::io(dir.display().to_string(), "restore");
-        let complete_state = |subject| match self.open_incoming_state(subject)? {
+        let complete_state = |subject| match self.open_download_staging_area(subject)? {
             incoming if incoming.is_complete() => Ok(incoming),
-            _ => Err(rejection_error(dir, format!("the backup lacks group {}", subject.group_number()))),
+            _ => Err(data_dir_rejected_error(
+                dir,
+                format!("the backup lacks group {}", subject.raft_group_number()),
+            )),
         };
 
         for leftover in ["db", "log"].map(|name| dir.join(name)).iter().filter(|path| path.is_dir()) {
@@ -72,13 +75,13 @@ impl RestoreDir {
 
         let store = Store::open(&dir.join("db"), StoreConfig::default(), &mut Registry::default())?;
         store.install_snapshot(Subject::Meta, ReplicaId(0), &complete_state(Subject::Meta)?)?;
-        let no_cluster = || rejection_error(dir, "the backup holds no cluster");
-        let cluster = meta::read_cluster(store.meta_table())?.ok_or_else(no_cluster)?;
+        let no_cluster = || data_dir_rejected_error(dir, "the backup holds no cluster");
+        let cluster = meta::read_cluster_state(store.meta_table())?.ok_or_else(no_cluster)?;
         let member = cluster.storage_members().next().ok_or_else(no_cluster)?.1.clone();
 
         let mut shards = BTreeMap::new();
         for shard in
-            cluster.map.all_shards().into_iter().filter(|shard| part.includes_group(Subject::Shard(*shard)))
+            cluster.map.all_shards().into_iter().filter(|shard| part.holds_raft_group(Subject::Shard(*shard)))
         {
             shards.insert(shard, ShardLocation::Fetched(complete_state(Subject::Shard(shard))?));
         }

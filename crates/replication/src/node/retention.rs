@@ -9,35 +9,44 @@ use storage::SelectorTable;
 use crate::maintenance::retention::{PERSIST_INTERVAL, RetentionHorizon, duration_ms};
 use crate::maintenance::retention_state::JITTER_MS;
 use crate::maintenance::{retention_record, retention_report};
-use crate::meta::members::{published_node_config, retention_rules_entry};
+use crate::meta::members::{published_node_config, retention_rules_fingerprint_setting};
 use crate::meta::settings::format_retention;
 use crate::node::Replication;
 
 impl Replication {
-    /// Records the settings that this node's flags and configuration file now request, by key. A
-    /// missing key requests nothing. A value takes effect once most nodes request it.
-    pub fn request_settings(&self, requested: BTreeMap<String, String>, retention_rules: SelectorTable) {
+    /// Publishes the cluster settings that this node's flags and configuration file ask for, by
+    /// key. For a missing key the node has no preference. A value takes effect once most nodes ask
+    /// for it.
+    pub fn publish_requested_cluster_settings(
+        &self,
+        requested: BTreeMap<String, String>,
+        retention_rules: SelectorTable,
+    ) {
         let mut requested = published_node_config(&self.parts.context.config, requested);
-        requested.extend(retention_rules_entry(&retention_rules));
+        requested.extend(retention_rules_fingerprint_setting(&retention_rules));
         *self.parts.context.retention_rules.lock() = retention_rules;
         let mut current = self.parts.context.published_settings.lock();
         if *current != requested {
             *current = requested;
             drop(current);
-            self.parts.membership.trigger_announce();
+            self.parts.membership.trigger_member_record_update();
         }
     }
 
     /// Returns the retention in force, formatted as Prometheus does: `15d or 10GiB`. Empty if
     /// nothing is deleted or no cluster is known yet. While a change that deletes data waits for
     /// its delay, the previous settings apply.
-    pub fn describe_retention(&self) -> String {
+    pub fn format_effective_retention(&self) -> String {
         let Some(cluster) = self.parts.context.cluster.load_full() else { return String::new() };
-        match retention_record::load_record(&self.parts.context) {
+        match retention_record::load_retention_record(&self.parts.context) {
             Some((_, state))
                 if state.is_limit_suspended
-                    || !retention_report::pending_deletions(&self.parts.local, &cluster.settings, &state)
-                        .is_empty() =>
+                    || !retention_report::pending_retention_deletions(
+                        &self.parts.local,
+                        &cluster.settings,
+                        &state,
+                    )
+                    .is_empty() =>
             {
                 format_retention(state.retention.value, state.limit.value)
             }
@@ -57,19 +66,20 @@ impl Replication {
 
     /// Returns the reason to reject an import of `bytes` if `retention-size` would then delete
     /// history, or `None` if it fits.
-    pub async fn check_import_space(&self, bytes: u64) -> Result<Option<String>, Failure> {
-        self.parts.import_budget.lock().await.try_reserve(&self.parts.local, bytes).await
+    pub async fn try_reserve_import_disk_space(&self, bytes: u64) -> Result<Option<String>, Failure> {
+        self.parts.import_budget.lock().await.try_reserve_import_bytes(&self.parts.local, bytes).await
     }
 
     /// Returns the oldest timestamp that retention currently keeps, and the time of the cluster's
     /// last retention check.
     pub fn retention_horizon(&self) -> RetentionHorizon {
-        let Some((_, state)) = retention_record::load_record(&self.parts.context) else {
+        let Some((_, state)) = retention_record::load_retention_record(&self.parts.context) else {
             return RetentionHorizon { floor: i64::MIN, now: i64::MIN };
         };
-        // A recorded time that is ahead of this node's clock may come from a wrong clock, which is
-        // detected within seconds. Enforce no floor meanwhile, because rejected samples are lost
-        // for good. A resumed record may be ahead by as much as [`RetentionState::resume_from_record`] allows.
+        // A stored retention time that is ahead of this node's clock may come from a wrong clock,
+        // which is detected within seconds. Enforce no minimum timestamp meanwhile, because
+        // rejected samples are lost for good. A time resumed from the stored state may be ahead by
+        // as much as [`RetentionState::resume_from_stored_retention_state`] allows.
         let is_plausible = state.now
             <= self
                 .parts
@@ -77,6 +87,9 @@ impl Replication {
                 .clock
                 .now_ms()
                 .saturating_add(duration_ms(PERSIST_INTERVAL) + 2 * JITTER_MS);
-        RetentionHorizon { floor: if is_plausible { state.floor() } else { i64::MIN }, now: state.now }
+        RetentionHorizon {
+            floor: if is_plausible { state.retention_floor() } else { i64::MIN },
+            now: state.now,
+        }
     }
 }

@@ -28,20 +28,20 @@ pub(super) fn durable_log_ids(
     identity: &Identity,
 ) -> Result<Vec<(GroupId, LogId)>, StorageError> {
     let mut marks: Vec<(GroupId, AppliedMark)> = Vec::new();
-    if let Some(replica) = identity.meta_replica() {
-        marks.push((GroupId(replica), Target::Meta(Arc::clone(store)).durable_mark()?));
+    if let Some(replica) = identity.meta_group_replica_id() {
+        marks.push((GroupId(replica), Target::Meta(Arc::clone(store)).durable_applied_state()?));
     }
     for (shard, replica, _) in cluster.map(|cluster| cluster.replicas_on(identity.node)).unwrap_or_default() {
         let shard = store.get_or_open_shard(shard, replica)?;
-        marks.push((GroupId(replica.0), Target::Shard(shard).durable_mark()?));
+        marks.push((GroupId(replica.0), Target::Shard(shard).durable_applied_state()?));
     }
     Ok(marks.iter().filter_map(|(group, mark)| Some((*group, to_wal_log_id(mark.last.as_ref()?)))).collect())
 }
 
 /// Makes the database readable again, if there is one. Returns a line for each item that is
 /// discarded or moved aside.
-fn salvage_store(data_dir: &DataDir) -> Result<Vec<SalvageLine>, ReplicationError> {
-    let dir = data_dir.store_dir();
+fn repair_unreadable_database(data_dir: &DataDir) -> Result<Vec<SalvageLine>, ReplicationError> {
+    let dir = data_dir.database_dir();
     if !dir.is_dir() {
         return Ok(Vec::new());
     }
@@ -77,12 +77,12 @@ pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<Salvage
         DiskFiles::new(&log_dir).map_err(ReplicationError::io(log_dir.display().to_string(), "open"))?;
     let files: Arc<dyn LogFiles> = Arc::new(files);
 
-    let mut lines = salvage_store(&data_dir)?;
+    let mut lines = repair_unreadable_database(&data_dir)?;
     let mut registry = Registry::default();
-    let store = Store::open(&data_dir.store_dir(), config.store.clone(), &mut registry)?;
+    let store = Store::open(&data_dir.database_dir(), config.store.clone(), &mut registry)?;
     let identity = data_dir.identity();
-    let cluster = meta::read_cluster(store.meta_table())?;
-    let meta_replica = identity.meta_replica();
+    let cluster = meta::read_cluster_state(store.meta_table())?;
+    let meta_replica = identity.meta_group_replica_id();
     let names = group_names(cluster.as_ref(), identity.node, meta_replica);
 
     let marks = durable_log_ids(&store, cluster.as_ref(), &identity)?;
@@ -107,7 +107,7 @@ pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<Salvage
 
     // The salvage has succeeded only if the WAL now opens without corruption.
     let log = Wal::open(files, config.log.clone(), Arc::new(SystemClock::new()), &mut registry)?;
-    for (_, _, corruption) in log.list_groups() {
+    for (_, _, corruption) in log.list_raft_groups() {
         if let Some(error) = corruption {
             return Err(error.into());
         }

@@ -35,13 +35,14 @@ impl ShardReader for Replication {
         Box::pin(async move { self.parts.local.route_read(shard, level).await })
     }
 
-    fn shards_may_overlap(&self, range: TimeRange) -> bool {
+    fn series_may_span_shards(&self, range: TimeRange) -> bool {
         let map = self.parts.context.shard_map.load();
         // Shard map versions are in time order, and each applies until the next one begins.
-        map.version_at(range.after.saturating_add(1)).0 != map.version_at(range.until).0
+        map.map_version_at_timestamp(range.after.saturating_add(1)).0
+            != map.map_version_at_timestamp(range.until).0
     }
 
-    fn epoch(&self) -> Epoch {
+    fn shard_map_epoch(&self) -> Epoch {
         self.parts.context.shard_map.load().epoch()
     }
 
@@ -54,7 +55,7 @@ impl ShardReader for Replication {
         node: NodeId,
         fragment: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.parts.local.route_fragment(node, fragment))
+        Box::pin(self.parts.local.run_query_fragment_on_node(node, fragment))
     }
 }
 
@@ -83,7 +84,7 @@ impl StorageView for Replication {
     }
 
     fn purge_deleted_samples(&self) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(Self::clean_deleted(self))
+        Box::pin(Self::reclaim_space_of_deleted_samples(self))
     }
 
     fn create_snapshot(&self) -> BoxFuture<'_, Result<String, Failure>> {

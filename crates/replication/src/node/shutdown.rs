@@ -72,7 +72,7 @@ impl Replication {
     ) -> Result<(), Failure> {
         begin_step("completing writes");
         // A timeout is ignored: writes that are still stuck fail when their group stops.
-        let _ = timeout(step_timeout, self.parts.local.pending_bytes.wait_until_drained()).await;
+        let _ = timeout(step_timeout, self.parts.local.pending_bytes.wait_until_no_pending_writes()).await;
 
         begin_step("transferring leadership");
         // A timeout is ignored: if no replica can take over now, the others elect a leader once
@@ -86,18 +86,18 @@ impl Replication {
         }
 
         begin_step("a Raft group");
-        self.stop_groups().await;
+        self.stop_raft_groups().await;
 
         begin_step("a maintenance thread");
-        // Maintenance can stop now, because stopping the groups has resolved all proposals that it
-        // was waiting for.
+        // The maintenance threads can stop now, because stopping the Raft groups has resolved all
+        // proposals that they were waiting for.
         self.stop_maintenance().await;
 
         begin_step("flushing to the database");
-        let flushed = self.flush().await;
+        let flushed = self.flush_all_shards().await;
 
         begin_step("a task or thread of the Raft groups");
-        self.stop_threads().await;
+        self.stop_apply_threads_and_runtimes().await;
 
         begin_step("closing the WAL");
         let log = Arc::clone(&self.parts.context.log);
@@ -111,7 +111,7 @@ impl Replication {
         let context = &self.parts.context;
         let cluster = context.cluster_state()?;
         let Some(member) = cluster.members.get(&context.node) else { return Ok(()) };
-        context.commit_command(&meta::remove_member(context.node, member)).await.map(|_| ())
+        context.commit_meta_command(&meta::remove_member(context.node, member)).await.map(|_| ())
     }
 
     async fn stop_maintenance(&self) {
@@ -123,7 +123,7 @@ impl Replication {
 
     /// Stops the peer server and all Raft groups. The node no longer responds, as if it had been
     /// killed.
-    async fn stop_groups(&self) {
+    async fn stop_raft_groups(&self) {
         drop(self.peer_server.lock().take());
         // Drop the query fragment runner, because it references this node and would keep it alive
         // forever.
@@ -135,7 +135,7 @@ impl Replication {
     }
 
     /// Stops the apply threads and the runtimes.
-    async fn stop_threads(&self) {
+    async fn stop_apply_threads_and_runtimes(&self) {
         let pool = Arc::clone(&self.parts.context.raft.pool);
         // Blocks until the apply threads have finished their queued jobs.
         let _ = spawn_blocking(move || pool.stop()).await;
@@ -158,8 +158,8 @@ impl Replication {
     pub async fn simulate_kill(&self) {
         self.parts.context.stopping.store(true, Ordering::SeqCst);
         self.parts.context.log.stop_without_flushing();
-        self.stop_groups().await;
+        self.stop_raft_groups().await;
         self.stop_maintenance().await;
-        self.stop_threads().await;
+        self.stop_apply_threads_and_runtimes().await;
     }
 }

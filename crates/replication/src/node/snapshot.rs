@@ -45,7 +45,8 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
 
     let cluster = context.cluster_state()?;
     let shards = cluster.map.all_shards();
-    let reads = shards.iter().map(|shard| async move { (*shard, local.read_index(*shard).await) });
+    let reads =
+        shards.iter().map(|shard| async move { (*shard, local.request_raft_read_index(*shard).await) });
     let mut read_indexes = Vec::new();
     let mut errors = Vec::new();
     for (shard, index) in join_all(reads.collect::<Vec<_>>()).await {
@@ -101,8 +102,8 @@ async fn build_snapshot(
 
         match caught_up {
             Some(handle) => {
-                if let Target::Shard(replica) = handle.group.apply_target()
-                    && let Some(corruption) = replica.first_corruption()
+                if let Target::Shard(replica) = handle.group.state_machine()
+                    && let Some(corruption) = replica.first_corruption_message()
                 {
                     return Err(Failure::unavailable(
                         format!("a snapshot requires intact replicas: {corruption}"),
@@ -117,7 +118,7 @@ async fn build_snapshot(
 
     // Remote shards are fetched and then installed, so they temporarily need twice their size.
     let size = estimate_remote_size(local, &remote_shards).await;
-    local.context.disk_guard.check_space_for(size.saturating_mul(2))?;
+    local.context.disk_guard.check_disk_space_for(size.saturating_mul(2))?;
     for (shard, index) in remote_shards {
         let dir = partial_dir.join("incoming").join(shard.0.to_string());
         locations.insert(shard, ShardLocation::Fetched(fetch_shard_state(local, shard, index, &dir).await?));
@@ -181,7 +182,9 @@ async fn fetch_shard_state(
         )
         .await;
         match fetched {
-            Ok(incoming) if incoming.snapshot_mark().is_some_and(|(mark, _)| *mark >= index) => {
+            Ok(incoming)
+                if incoming.snapshot_index_and_raft_state().is_some_and(|(mark, _)| *mark >= index) =>
+            {
                 return Ok(incoming);
             }
             Ok(_) => {
@@ -204,9 +207,9 @@ fn write_snapshot_dir(
     std::fs::create_dir_all(dir).map_err(failed("create"))?;
     context.store.create_checkpoint(&dir.join("db"))?;
     let store = Store::open(&dir.join("db"), context.config.store.clone(), &mut Registry::default())?;
-    check_day_files(&store, &locations)?;
+    verify_snapshot_has_day_files(&store, &locations)?;
 
-    let member = context.local_candidate().into_member(0);
+    let member = context.local_node_join_info().into_member(0);
     let (node, membership_state) = NewNode {
         original: cluster,
         member,
@@ -230,7 +233,7 @@ fn write_snapshot_dir(
 
 /// Fails if the copied `store` lacks a day file of a local shard. The database checkpoint does not
 /// detect that, because it links whichever files exist.
-fn check_day_files(
+fn verify_snapshot_has_day_files(
     store: &Arc<Store>,
     locations: &BTreeMap<ShardId, ShardLocation>,
 ) -> Result<(), ReplicationError> {

@@ -18,7 +18,7 @@ use crate::messages::status::NodeStatus;
 use crate::meta::settings::SettingError;
 use crate::node::{Replication, moves};
 use crate::shard::LocalShards;
-use crate::shard::leader::execute_on_leader;
+use crate::shard::leader::route_request_to_shard_leader;
 use crate::{membership, meta};
 
 /// The number of attempts to commit a change of settings or members that conflicts with concurrent
@@ -30,7 +30,7 @@ impl ClusterView for Replication {
         Box::pin(gather_cluster_status(&self.parts.local))
     }
 
-    fn change_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn change_cluster_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let context = &self.parts.context;
             for _ in 0..MAX_ATTEMPTS {
@@ -41,7 +41,9 @@ impl ClusterView for Replication {
                     return Ok(());
                 }
 
-                let is_set = context.commit_command(&meta::set_settings(&cluster.settings, &new)).await?;
+                let is_set = context
+                    .commit_meta_command(&meta::replace_cluster_settings(&cluster.settings, &new))
+                    .await?;
                 // Wait until the local cluster state has changed, so that the next request to this
                 // node sees the new settings.
                 context.wait_for_cluster_change(&cluster).await;
@@ -58,7 +60,8 @@ impl ClusterView for Replication {
             let context = &self.parts.context;
             let cluster = context.cluster_state()?;
             let to = cluster.resolve_member(&node)?;
-            execute_on_leader(&self.parts.local, shard, &Request::TransferLeader { shard, to }).await
+            route_request_to_shard_leader(&self.parts.local, shard, &Request::TransferLeader { shard, to })
+                .await
         })
     }
 
@@ -79,7 +82,7 @@ impl ClusterView for Replication {
                 }
 
                 let is_removed = context
-                    .commit_command(&meta::remove_empty_member(&cluster, node, &cluster.members[&node]))
+                    .commit_meta_command(&meta::remove_empty_member(&cluster, node, &cluster.members[&node]))
                     .await?;
                 context.wait_for_cluster_change(&cluster).await;
                 if is_removed {
@@ -117,7 +120,7 @@ impl ClusterView for Replication {
         Box::pin(async move { moves::rebalance_replicas(&self.parts.local, dry_run).await })
     }
 
-    fn operator_notices(&self) -> Vec<String> {
+    fn admin_status_notices(&self) -> Vec<String> {
         let mut component_notes = self.parts.context.config_mismatches.lock().notes.clone();
         component_notes.extend(self.parts.context.notes.lock().values().cloned());
         let quorum_note = self.has_lost_quorum().then(|| {
@@ -127,7 +130,7 @@ impl ClusterView for Replication {
         quorum_note
             .into_iter()
             .chain(component_notes)
-            .chain(membership::operator_notes(&self.parts.membership))
+            .chain(membership::collect_cluster_status_messages(&self.parts.membership))
             .collect()
     }
 
@@ -154,7 +157,7 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
     };
 
     let requests =
-        cluster.members.keys().map(|node| async move { (*node, local.request_status(*node).await) });
+        cluster.members.keys().map(|node| async move { (*node, local.request_node_status(*node).await) });
     let statuses: BTreeMap<NodeId, Option<NodeStatus>> = join_all(requests).await.into_iter().collect();
     let replica_view = |node: NodeId, replica: u64| {
         statuses.get(&node).and_then(Option::as_ref).and_then(|status| status.replicas.get(&replica)).copied()
@@ -221,7 +224,7 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
             is_storage_node: member.is_storage_node(),
             drained: cluster.drained.contains(node),
             disk_full: statuses.get(node).and_then(Option::as_ref).is_some_and(NodeStatus::is_disk_full),
-            drift: context.settings_drift(&cluster, *node, &member.node_config),
+            drift: context.settings_differing_from_cluster(&cluster, *node, &member.node_config),
         })
         .collect();
 
@@ -231,7 +234,7 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
         node: context.node,
         waits_for: String::new(),
         members,
-        moves: moves::moves_in_progress(&cluster, &statuses),
+        moves: moves::replica_moves_in_progress(&cluster, &statuses),
         shards,
         settings_version: cluster.settings.version,
         settings: cluster.settings.values.clone(),

@@ -36,8 +36,8 @@ pub(crate) struct ApplyJob {
 /// The error that stopped a job before all its entries were applied.
 pub(crate) struct ApplyFailure {
     pub(crate) error: io::Error,
-    /// If the disk was full, the applied mark and the unapplied entries, so that the job can resume
-    /// once there is space.
+    /// If the disk was full, the last applied log id and membership, and the unapplied log entries,
+    /// so that the apply job can resume once there is space.
     pub(crate) remaining: Option<(AppliedMark, Entries)>,
 }
 
@@ -84,9 +84,9 @@ impl ApplyPool {
 
     /// Submits a job to the thread of group `group_id`. After `stop`, the job is dropped, which
     /// closes its `done` channel.
-    pub(crate) fn submit_job(&self, group_id: u64, job: ApplyJob) {
+    pub(crate) fn submit_apply_job(&self, group_id: u64, job: ApplyJob) {
         if self.runs_inline {
-            return run_job(job);
+            return run_apply_job(job);
         }
         let senders = self.senders.lock();
         if senders.is_empty() {
@@ -99,9 +99,9 @@ impl ApplyPool {
     }
 
     /// Waits until all jobs that were submitted for group `group_id` have finished.
-    pub(crate) async fn wait_drained(&self, group_id: u64, target: Target) {
+    pub(crate) async fn wait_for_pending_apply_jobs(&self, group_id: u64, target: Target) {
         let (done, finished) = tokio::sync::oneshot::channel();
-        self.submit_job(
+        self.submit_apply_job(
             group_id,
             ApplyJob { target, mark: AppliedMark::default(), entries: Entries::new(), done },
         );
@@ -122,25 +122,26 @@ impl ApplyPool {
 fn run_apply_thread(jobs: &Receiver<ApplyJob>) {
     storage::scheduling::request_short_time_slices();
     while let Ok(job) = jobs.recv() {
-        run_job(job);
+        run_apply_job(job);
     }
 }
 
-fn run_job(job: ApplyJob) {
+fn run_apply_job(job: ApplyJob) {
     let ApplyJob { target, mut mark, mut entries, done } = job;
-    let result = match catch_unwind(AssertUnwindSafe(|| apply_entries(&target, &mut mark, &mut entries))) {
-        Ok(Ok(())) => Ok(mark),
-        Ok(Err(error)) => {
-            let remaining = error.is_disk_full().then_some((mark, entries));
-            Err(ApplyFailure { error: io::Error::other(error), remaining })
-        }
-        Err(panic) => {
-            let text = panic.downcast_ref::<&str>().map(|t| (*t).to_owned());
-            let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
-            let error = io::Error::other(format!("applying a log entry panicked: {text}"));
-            Err(ApplyFailure { error, remaining: None })
-        }
-    };
+    let result =
+        match catch_unwind(AssertUnwindSafe(|| apply_committed_entries(&target, &mut mark, &mut entries))) {
+            Ok(Ok(())) => Ok(mark),
+            Ok(Err(error)) => {
+                let remaining = error.is_disk_full().then_some((mark, entries));
+                Err(ApplyFailure { error: io::Error::other(error), remaining })
+            }
+            Err(panic) => {
+                let text = panic.downcast_ref::<&str>().map(|t| (*t).to_owned());
+                let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
+                let error = io::Error::other(format!("applying a log entry panicked: {text}"));
+                Err(ApplyFailure { error, remaining: None })
+            }
+        };
 
     // Sending the result fails if the Raft group has been stopped meanwhile, which is harmless.
     let _ = done.send(result);
@@ -148,19 +149,27 @@ fn run_job(job: ApplyJob) {
 
 /// Applies entries and removes them from the front of the queue. After an error, the queue holds
 /// the unapplied entries.
-fn apply_entries(target: &Target, mark: &mut AppliedMark, entries: &mut Entries) -> Result<(), StorageError> {
+fn apply_committed_entries(
+    target: &Target,
+    mark: &mut AppliedMark,
+    entries: &mut Entries,
+) -> Result<(), StorageError> {
     while let Some((entry, _)) = entries.front() {
         let id = entry.log_id();
         let previous_last = mark.last.replace(id);
         let mut previous_membership = None;
         let applied = match &entry.payload {
-            EntryPayload::Blank => target.skip_entry(id.index(), &mark.encode()).map(|()| Applied::Nothing),
+            EntryPayload::Blank => {
+                target.advance_past_log_entry(id.index(), &mark.encode()).map(|()| Applied::Nothing)
+            }
             EntryPayload::Membership(membership) => {
                 let new = StoredMembership::new(Some(id), membership.clone());
                 previous_membership = Some(std::mem::replace(&mut mark.membership, new));
-                target.skip_entry(id.index(), &mark.encode()).map(|()| Applied::Nothing)
+                target.advance_past_log_entry(id.index(), &mark.encode()).map(|()| Applied::Nothing)
             }
-            EntryPayload::Normal(Proposal(bytes)) => target.apply_entry(id.index(), bytes, &mark.encode()),
+            EntryPayload::Normal(Proposal(bytes)) => {
+                target.apply_log_entry(id.index(), bytes, &mark.encode())
+            }
         };
 
         match applied {

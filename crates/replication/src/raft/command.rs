@@ -87,7 +87,7 @@ impl Command {
 }
 
 /// Applies the command in `entry`. Returns whether its conditions held.
-pub(crate) fn apply_command(
+pub(crate) fn apply_meta_group_command(
     table: &MetaTable,
     index: LogIndex,
     entry: &[u8],

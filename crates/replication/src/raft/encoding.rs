@@ -102,7 +102,8 @@ pub(crate) struct AppliedMark {
 }
 
 impl AppliedMark {
-    /// Encodes the applied mark, which is stored together with the state machine.
+    /// Encodes the last applied log id and the membership, which are stored together with the state
+    /// machine.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Writer(vec![VERSION]);
         out.write_optional_log_id(self.last.as_ref());
@@ -111,8 +112,8 @@ impl AppliedMark {
         out.0
     }
 
-    /// Decodes an applied mark. Empty input yields the mark of a state machine that has applied
-    /// nothing.
+    /// Decodes the last applied log id and the membership. Empty input yields those of a state
+    /// machine that has applied nothing.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() {
             return Some(Self::default());
@@ -132,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_and_memberships_round_trip() {
+    fn last_applied_log_id_and_membership_round_trip() {
         let nodes: BTreeMap<u64, Peer> = (1..5).map(|id| (id, Peer { node: id * 10 })).collect();
         let joint = vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])];
         let membership = Membership::new(joint, nodes).unwrap();

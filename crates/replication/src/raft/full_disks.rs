@@ -21,13 +21,13 @@ pub(crate) struct FullDisks {
 
 impl FullDisks {
     /// Records that a member has reported a full disk.
-    pub(crate) fn record_full(&self, replica: u64) {
+    pub(crate) fn record_full_disk_report(&self, replica: u64) {
         self.reported_at.lock().insert(replica, Instant::now());
         self.has_reports.store(true, Ordering::Relaxed);
     }
 
     /// Clears the full-disk report of a member that has accepted entries again.
-    pub(crate) fn clear_report(&self, replica: u64) {
+    pub(crate) fn clear_full_disk_report(&self, replica: u64) {
         if self.has_reports.load(Ordering::Relaxed) {
             let mut reported_at = self.reported_at.lock();
             reported_at.remove(&replica);
@@ -41,7 +41,7 @@ impl FullDisks {
     }
 
     /// Whether `replica` has recently reported a full disk.
-    pub(crate) fn is_reported_full(&self, replica: u64) -> bool {
+    pub(crate) fn has_recent_full_disk_report(&self, replica: u64) -> bool {
         self.has_reports.load(Ordering::Relaxed)
             && self.reported_at.lock().get(&replica).is_some_and(|at| at.elapsed() < REPORT_TTL)
     }
@@ -54,20 +54,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_disk_reports_expire_and_can_be_cleared() {
         let full_disks = FullDisks::default();
-        full_disks.clear_report(3);
-        assert!(!full_disks.is_reported_full(3));
+        full_disks.clear_full_disk_report(3);
+        assert!(!full_disks.has_recent_full_disk_report(3));
 
-        full_disks.record_full(3);
-        full_disks.record_full(4);
+        full_disks.record_full_disk_report(3);
+        full_disks.record_full_disk_report(4);
         assert!(
-            full_disks.is_reported_full(3)
-                && full_disks.is_reported_full(4)
-                && !full_disks.is_reported_full(5)
+            full_disks.has_recent_full_disk_report(3)
+                && full_disks.has_recent_full_disk_report(4)
+                && !full_disks.has_recent_full_disk_report(5)
         );
 
-        full_disks.clear_report(4);
-        assert!(!full_disks.is_reported_full(4));
+        full_disks.clear_full_disk_report(4);
+        assert!(!full_disks.has_recent_full_disk_report(4));
         tokio::time::advance(REPORT_TTL).await;
-        assert!(!full_disks.is_reported_full(3));
+        assert!(!full_disks.has_recent_full_disk_report(3));
     }
 }

@@ -116,8 +116,8 @@ pub(crate) fn raft_config(name: &str, timeouts: &Timeouts) -> Result<Arc<Config>
         heartbeat_interval: ms(timeouts.heartbeat),
         election_timeout_min: ms(timeouts.election.0),
         election_timeout_max: ms(timeouts.election.1),
-        // Snapshots are virtual, and Isobar triggers them and log purges itself, so that members
-        // that lag only a little receive log entries instead of a snapshot.
+        // Raft snapshots carry no data here, and Isobar triggers them and log purges itself, so
+        // that members that lag only a little receive log entries instead of a snapshot.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
@@ -130,7 +130,7 @@ pub(crate) fn raft_config(name: &str, timeouts: &Timeouts) -> Result<Arc<Config>
         log_stage_capacity: Some(1),
         ..Config::default()
     };
-    config.validate().map(Arc::new).map_err(|error| ReplicationError::group_error(name, error))
+    config.validate().map(Arc::new).map_err(|error| ReplicationError::raft_group_error(name, error))
 }
 
 /// The initial membership of a new Raft group.
@@ -154,7 +154,7 @@ impl Group {
         target: Target,
         initial_members: Option<InitialMembers>,
     ) -> Result<Arc<Self>, ReplicationError> {
-        check_log_covers_state(&context.log, id, &target, &name)?;
+        check_log_reaches_durable_index(&context.log, id, &target, &name)?;
         let (machine, applied) =
             StateMachine::new(id.0, target.clone(), Arc::clone(&context.pool), Arc::clone(&context.log))?;
         let log = GroupLog::new(Arc::clone(&context.log), id);
@@ -171,7 +171,7 @@ impl Group {
             from: id.0,
         };
 
-        let to_group_error = |error: &dyn std::fmt::Display| ReplicationError::group_error(&name, error);
+        let to_group_error = |error: &dyn std::fmt::Display| ReplicationError::raft_group_error(&name, error);
         // openraft spawns its tasks on the calling runtime, so start it on the control runtime.
         let start = context.control_runtime.spawn(async move {
             let raft =
@@ -217,7 +217,7 @@ impl Group {
     }
 
     /// Returns the state machine to which entries are applied.
-    pub(crate) fn apply_target(&self) -> &Target {
+    pub(crate) fn state_machine(&self) -> &Target {
         &self.target
     }
 
@@ -330,13 +330,13 @@ impl Group {
                 changed = data.changed() => changed.is_ok(),
             };
             if !changed {
-                return Err(self.stopped_error());
+                return Err(self.group_stopped_error());
             }
         }
     }
 
     /// Returns the error for an operation on a group that has stopped.
-    pub(crate) fn stopped_error(&self) -> Failure {
+    pub(crate) fn group_stopped_error(&self) -> Failure {
         let reason = match self.log.fatal_error() {
             Some(error) => error.to_string(),
             None => format!("{} has stopped", self.name),
@@ -347,7 +347,7 @@ impl Group {
     /// Waits up to `timeout` until this replica has applied the entry at `index`.
     pub(crate) async fn wait_applied(&self, index: LogIndex, timeout: Duration) -> Result<(), Failure> {
         let check = || {
-            self.lazy_commit.expedite_next_commit();
+            self.lazy_commit.stop_deferring_next_commit();
             let applied = self.applied.borrow().as_ref().map(RaftLogId::index);
             applied.is_some_and(|applied| applied >= index.0).then_some(())
         };
@@ -391,8 +391,8 @@ impl Group {
     /// and its view of the group is frozen.
     pub(crate) fn has_stopped(&self) -> bool {
         let metrics = self.raft.metrics();
-        // The state machine is dropped with the core, even after a panic that the metrics could not
-        // report.
+        // The state machine is dropped with openraft's core task, which closes `applied` even after
+        // a panic that openraft's metrics could not report.
         metrics.borrow_watched().running_state.is_err() || self.applied.has_changed().is_err()
     }
 
@@ -415,7 +415,7 @@ impl Group {
         // entries that the state machine had submitted to the apply pool.
         let mut applied = self.applied.clone();
         while applied.changed().await.is_ok() {}
-        pool.wait_drained(self.id.0, self.target.clone()).await;
+        pool.wait_for_pending_apply_jobs(self.id.0, self.target.clone()).await;
     }
 
     /// Stops this replica's Raft instance without deleting its log or its state.
@@ -426,14 +426,15 @@ impl Group {
     }
 }
 
-/// Checks that the log reaches at least as far as the durable state, and is intact above it.
-fn check_log_covers_state(
+/// Checks that the Raft log reaches at least the last entry that the state machine has made
+/// durable, and is intact after that entry.
+fn check_log_reaches_durable_index(
     log: &Wal,
     id: GroupId,
     target: &Target,
     name: &str,
 ) -> Result<(), ReplicationError> {
-    let durable = target.durable_mark()?;
+    let durable = target.durable_applied_state()?;
     let Some(durable) = durable.last else {
         log.group_state(id)?;
         return Ok(());
@@ -442,8 +443,8 @@ fn check_log_covers_state(
     let state = match log.group_state(id) {
         Ok(state) => state,
         Err(LogError::Corrupt { .. }) => {
-            // The corruption may lie below the durable state, in which case purging it loses
-            // nothing.
+            // The corruption may lie in entries that the state machine has already made durable, in
+            // which case purging them loses nothing.
             log.purge_blocking(id, to_wal_log_id(&durable))?;
             log.group_state(id)?
         }

@@ -8,10 +8,11 @@ use tokio::time::Instant;
 
 use crate::raft::group::Group;
 
-/// The position of a group: its term and the index of its last entry.
+/// The log position of a Raft group: its term and the index of its last entry.
 pub(crate) type Position = (u64, u64);
 
-/// The time until which a group's timers are stopped, unless the hibernation is renewed or ended.
+/// The time until which a Raft group's timers are stopped, unless the hibernation is renewed or
+/// ended.
 #[derive(Debug, Default)]
 pub(crate) struct Hibernation(Mutex<Option<Instant>>);
 
@@ -51,7 +52,7 @@ impl Group {
 
     /// Restarts the group's Raft timers if the hibernation has expired at `now`. Returns the expiry
     /// time if the group still hibernates.
-    pub(crate) fn wake_if_expired(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn wake_if_hibernation_expired(&self, now: Instant) -> Option<Instant> {
         let mut until = self.hibernation.0.lock();
         if until.is_some_and(|until| until <= now) {
             *until = None;
@@ -60,9 +61,9 @@ impl Group {
         *until
     }
 
-    /// Whether this follower is at the position that its leader on node `from` reports. False until
-    /// the leader has made contact: after a start only its next message carries the commit index,
-    /// and the leader of a hibernating group sends none.
+    /// Whether this follower has the Raft term and last log index that its leader on node `from`
+    /// reports. False until the leader has made contact: after a start only its next message
+    /// carries the commit index, and the leader of a hibernating group sends none.
     pub(crate) fn agrees_to_hibernate(&self, from: NodeId, request: HibernationRequest) -> bool {
         let has_same_position = {
             let metrics = self.raft().metrics();

@@ -28,9 +28,9 @@ impl std::fmt::Debug for FetchedSnapshot {
     }
 }
 
-/// Returns the applied mark of a fetched snapshot.
-pub(crate) fn snapshot_mark(incoming: &IncomingState) -> Result<Option<AppliedMark>, StorageError> {
-    let Some((index, bytes)) = incoming.snapshot_mark() else { return Ok(None) };
+/// Returns the last applied log id and the membership of a fetched Raft snapshot.
+pub(crate) fn snapshot_applied_state(incoming: &IncomingState) -> Result<Option<AppliedMark>, StorageError> {
+    let Some((index, bytes)) = incoming.snapshot_index_and_raft_state() else { return Ok(None) };
     let mark = AppliedMark::decode(bytes);
     mark.map(Some)
         .ok_or_else(|| StorageError::corrupt("the mark of fetched state", format!("of log index {index}")))
@@ -52,7 +52,7 @@ impl FetchedSnapshot {
 
 /// Returns the id of the last log entry that a fetched snapshot includes.
 pub(crate) fn snapshot_log_id(incoming: &IncomingState) -> Result<Option<LogId>, StorageError> {
-    Ok(snapshot_mark(incoming)?.and_then(|mark| mark.last).map(|last| to_wal_log_id(&last)))
+    Ok(snapshot_applied_state(incoming)?.and_then(|mark| mark.last).map(|last| to_wal_log_id(&last)))
 }
 
 /// Purges a group's log up to `snapshot_id`, the position of the snapshot that replaces its state.

@@ -12,7 +12,7 @@ pub(crate) struct LastContact(Mutex<HashMap<u64, (Instant, LogIndex)>>);
 
 impl LastContact {
     /// Records a message from the leader of `replica`, with the commit index `committed`.
-    pub(crate) fn record_contact(&self, replica: u64, committed: LogIndex) {
+    pub(crate) fn record_leader_contact(&self, replica: u64, committed: LogIndex) {
         self.0.lock().insert(replica, (Instant::now(), committed));
     }
 

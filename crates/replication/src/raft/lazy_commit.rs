@@ -24,7 +24,7 @@ impl LazyCommit {
     /// Removes the commit index from `request` if it can wait, and returns whether it did. The
     /// leader announces each commit only once, so a commit is deferred only if a later one must
     /// follow: that of the request's own entries.
-    pub(crate) fn defer_commit(&self, request: &mut AppendEntriesRequest<Types>) -> bool {
+    pub(crate) fn try_defer_commit_notification(&self, request: &mut AppendEntriesRequest<Types>) -> bool {
         let mut last_notified = self.0.lock();
         let more_follows = request.entries.last().map(|last| last.log_id()) > request.leader_commit;
         let is_deferred = more_follows && last_notified.is_some_and(|at| at.elapsed() < COMMIT_INTERVAL);
@@ -37,7 +37,7 @@ impl LazyCommit {
     }
 
     /// Prevents the next commit notification from being deferred, because a read is waiting for it.
-    pub(crate) fn expedite_next_commit(&self) {
+    pub(crate) fn stop_deferring_next_commit(&self) {
         *self.0.lock() = None;
     }
 }
@@ -45,14 +45,14 @@ impl LazyCommit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::network::tests::append_request;
+    use crate::raft::network::tests::new_append_entries_request;
 
     #[tokio::test(start_paused = true)]
     async fn commit_is_deferred_only_if_another_follows_and_no_read_waits() {
         let lazy = LazyCommit::default();
         let is_delivered = |previous, entries, committed| {
-            let mut request = append_request(previous, entries, committed);
-            assert_eq!(lazy.defer_commit(&mut request), request.leader_commit.is_none());
+            let mut request = new_append_entries_request(previous, entries, committed);
+            assert_eq!(lazy.try_defer_commit_notification(&mut request), request.leader_commit.is_none());
             request.leader_commit.is_some()
         };
 
@@ -61,7 +61,7 @@ mod tests {
         assert!(is_delivered(6, 2, 8), "all entries are committed, so no later commit may follow");
         assert!(!is_delivered(8, 2, 9));
 
-        lazy.expedite_next_commit();
+        lazy.stop_deferring_next_commit();
         assert!(is_delivered(10, 1, 10) && !is_delivered(11, 1, 11));
 
         tokio::time::advance(COMMIT_INTERVAL).await;

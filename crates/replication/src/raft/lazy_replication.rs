@@ -37,7 +37,13 @@ impl LazyReplication {
 
     /// Records that `replica` has accepted `entries` entries of `bytes` in total, starting at
     /// `first_index`. Call it before Raft sees the acknowledgement.
-    pub(crate) fn record_append(&self, replica: u64, first_index: u64, entries: usize, bytes: usize) {
+    pub(crate) fn record_follower_append(
+        &self,
+        replica: u64,
+        first_index: u64,
+        entries: usize,
+        bytes: usize,
+    ) {
         let was_needed = self.applied.borrow().as_ref().is_none_or(|applied| applied.index() < first_index);
         let mut delayed = self.delayed.lock();
         let now = Instant::now();
@@ -49,7 +55,7 @@ impl LazyReplication {
     }
 
     /// Waits until `replica` may receive more entries.
-    pub(crate) async fn wait_for_delay(&self, replica: u64) {
+    pub(crate) async fn wait_for_follower_append_delay(&self, replica: u64) {
         let Some((_, until)) = self.delayed.lock().filter(|(delayed, _)| *delayed == replica) else { return };
         // The follower's append delay ends at its deadline or when it is cancelled, so ignore the
         // result.
@@ -58,7 +64,7 @@ impl LazyReplication {
 
     /// Ends the current append delay, or else the next one, because a read may be waiting at the
     /// delayed follower.
-    pub(crate) fn cancel_delay(&self) {
+    pub(crate) fn cancel_follower_append_delay(&self) {
         self.cancel_signal.notify_one();
     }
 }
@@ -69,12 +75,12 @@ mod tests {
     use crate::raft::encoding::new_log_id;
 
     #[tokio::test(start_paused = true)]
-    async fn only_one_follower_is_delayed_and_only_while_it_is_not_needed() {
+    async fn appends_are_delayed_to_one_follower_only_while_not_needed_for_commit() {
         let lazy_replication = LazyReplication::new(watch::channel(Some(new_log_id(1, 10))).1);
         let measure_delay = async |replica, first, entries, bytes| {
             let start = Instant::now();
-            lazy_replication.record_append(replica, first, entries, bytes);
-            lazy_replication.wait_for_delay(replica).await;
+            lazy_replication.record_follower_append(replica, first, entries, bytes);
+            lazy_replication.wait_for_follower_append_delay(replica).await;
             start.elapsed()
         };
 
@@ -94,7 +100,7 @@ mod tests {
             (APPEND_DELAY, Duration::ZERO)
         );
 
-        lazy_replication.cancel_delay();
+        lazy_replication.cancel_follower_append_delay();
         assert_eq!(measure_delay(3, 10, 1, 100).await, Duration::ZERO, "a read waits");
         assert_eq!(measure_delay(3, 10, 1, 100).await, APPEND_DELAY);
     }

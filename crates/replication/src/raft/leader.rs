@@ -65,11 +65,11 @@ impl Group {
             return Err(LeaderError::Failed(Failure::invalid(reason)));
         }
 
-        self.wake_to_propose();
+        self.wake_group_for_proposal();
         let (responder, outcome) = ProgressResponder::complete_only();
         let sent = self.raft.write(Proposal(entry)).with_leader(term).responder(responder).await;
         if sent.is_err() {
-            return Err(LeaderError::Failed(self.stopped_error()));
+            return Err(LeaderError::Failed(self.group_stopped_error()));
         }
 
         match outcome.await {
@@ -83,7 +83,7 @@ impl Group {
             Ok(Err(error)) => {
                 Err(LeaderError::Failed(Failure::unavailable(format!("{}: {error}", self.name), RETRY_AFTER)))
             }
-            Err(_) => Err(LeaderError::Failed(self.stopped_error())),
+            Err(_) => Err(LeaderError::Failed(self.group_stopped_error())),
         }
     }
 
@@ -96,14 +96,14 @@ impl Group {
 
     /// Wakes a hibernating group whose other members must receive an entry. Returns whether it woke
     /// the group.
-    fn wake_to_propose(&self) -> bool {
+    fn wake_group_for_proposal(&self) -> bool {
         !self.is_only_member() && self.wake_from_hibernation()
     }
 
     /// Wakes the group and, on the leader, probes a quorum. After hibernation the leader has no
     /// recent acknowledgements and would append nothing.
     pub(crate) async fn wake_and_confirm_quorum(&self) -> Result<(), LeaderError> {
-        if self.wake_to_propose() && self.raft.is_leader() {
+        if self.wake_group_for_proposal() && self.raft.is_leader() {
             self.read_index().await?;
         }
         Ok(())
@@ -114,7 +114,7 @@ impl Group {
     /// one quorum probe.
     pub(crate) async fn read_index(&self) -> Result<LogIndex, LeaderError> {
         let (sender, receiver) = oneshot::channel();
-        let stopped = || LeaderError::Failed(self.stopped_error());
+        let stopped = || LeaderError::Failed(self.group_stopped_error());
         self.reads.send(sender).await.map_err(|_| stopped())?;
         receiver.await.unwrap_or_else(|_| Err(stopped()))
     }
@@ -150,7 +150,7 @@ impl Group {
     /// Also returns `None` during a membership change and once a leadership transfer has begun. The
     /// followers' timers must then run, or a lost transfer request would leave the group without a
     /// leader.
-    pub(crate) fn position_and_peers_if_idle(&self) -> Option<(Position, Vec<(u64, NodeId)>)> {
+    pub(crate) fn log_position_and_peers_if_idle(&self) -> Option<(Position, Vec<(u64, NodeId)>)> {
         let term = self.leader_term().filter(|term| self.transfer_term.load(Ordering::Relaxed) != *term)?;
         let applied = self.applied.borrow().as_ref().map(RaftLogId::index)?;
         let metrics = self.raft.metrics();
@@ -224,7 +224,7 @@ impl Group {
         if let Some(term) = self.leader_term() {
             self.transfer_term.store(term, Ordering::Relaxed);
         }
-        self.raft.trigger().transfer_leader(replica).await.map_err(|_| self.stopped_error())?;
+        self.raft.trigger().transfer_leader(replica).await.map_err(|_| self.group_stopped_error())?;
 
         let stepped_down = || (!self.raft.is_leader()).then_some(());
         let timed_out = |_| {

@@ -1,5 +1,5 @@
-//! Tracks the members for which a leader keeps its log beyond the WAL's bound, so that even a slow
-//! catch-up completes.
+//! Tracks the lagging Raft members for which a leader keeps its log beyond the WAL's size limit, so
+//! that even a slow catch-up completes.
 //!
 //! The first snapshot may take days, and the log is purged meanwhile. If it was, a second snapshot follows, which has only the
 //! days that changed. The log is kept during that one, and after either for as long as the member's lag shrinks.
@@ -32,14 +32,14 @@ pub(super) struct SnapshotGuard<'a> {
 }
 
 impl CatchUpTracker {
-    pub(super) fn begin_snapshot(&self, replica: u64) -> SnapshotGuard<'_> {
+    pub(super) fn track_snapshot_transfer(&self, replica: u64) -> SnapshotGuard<'_> {
         self.0.lock().entry(replica).and_modify(|phase| *phase = Phase::SecondSnapshot);
         SnapshotGuard { members: self, replica, is_installed: false }
     }
 
     /// Whether the log must be kept for any member. `lag_of` returns the number of entries that a
     /// member lacks.
-    pub(super) fn needs_log_retained(&self, lag_of: impl Fn(u64) -> Option<u64>) -> bool {
+    pub(super) fn needs_raft_log_for_catch_up(&self, lag_of: impl Fn(u64) -> Option<u64>) -> bool {
         let mut members = self.0.lock();
         members.retain(|replica, phase| {
             let Phase::Replaying { least_lag: min_lag, until: deadline } = phase else { return true };
@@ -73,13 +73,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn log_is_retained_after_first_snapshot_while_member_lag_shrinks() {
         let members = CatchUpTracker::default();
-        let is_kept = |lag| members.needs_log_retained(|_| Some(lag));
-        let mut first = members.begin_snapshot(7);
+        let is_kept = |lag| members.needs_raft_log_for_catch_up(|_| Some(lag));
+        let mut first = members.track_snapshot_transfer(7);
         assert!(!is_kept(100));
         first.is_installed = true;
         drop(first);
 
-        let mut second = members.begin_snapshot(7);
+        let mut second = members.track_snapshot_transfer(7);
         tokio::time::sleep(PROGRESS_TIMEOUT * 100).await;
         assert!(is_kept(900));
         second.is_installed = true;
@@ -90,8 +90,8 @@ mod tests {
             assert_eq!(is_kept(lag), expected);
         }
 
-        members.begin_snapshot(7).is_installed = true;
-        drop(members.begin_snapshot(7));
+        members.track_snapshot_transfer(7).is_installed = true;
+        drop(members.track_snapshot_transfer(7));
         assert!(!is_kept(100), "a failed transfer keeps nothing");
     }
 }

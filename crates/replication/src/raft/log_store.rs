@@ -208,7 +208,7 @@ impl RaftLogStorage<Types> for GroupLog {
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {
         let Some(committed) = committed else { return Ok(()) };
-        self.log.save_committed(self.group, to_wal_log_id(&committed)).map_err(to_io_error)
+        self.log.save_commit_index(self.group, to_wal_log_id(&committed)).map_err(to_io_error)
     }
 
     async fn read_committed(&mut self) -> Result<Option<RaftLogId>, io::Error> {
@@ -229,7 +229,7 @@ impl RaftLogStorage<Types> for GroupLog {
             // Yield to the other groups first, so that their entries share the fsync, whether or
             // not this node leads them.
             tokio::task::yield_now().await;
-            log.submit_queued();
+            log.start_flushing_queued_records();
         });
         Ok(())
     }

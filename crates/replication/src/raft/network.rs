@@ -170,7 +170,7 @@ impl RaftNetworkV2<Types> for Connection {
             (input, lazy_replication, false),
             move |(mut input, lazy_replication, had_entries)| async move {
                 if had_entries {
-                    lazy_replication.wait_for_delay(to).await;
+                    lazy_replication.wait_for_follower_append_delay(to).await;
                 }
                 let request = input.next().await?;
                 let has_entries = !request.entries.is_empty();
@@ -191,7 +191,7 @@ impl RaftNetworkV2<Types> for Connection {
             && self
                 .network
                 .forced_purges
-                .blocks_entries_after(request.prev_log_id.as_ref().map_or(0, RaftLogId::index))
+                .blocks_sending_entries_after(request.prev_log_id.as_ref().map_or(0, RaftLogId::index))
         {
             return Err(self.unreachable_error(
                 &"it lacks entries that are being purged from the Raft log: sending a snapshot",
@@ -204,7 +204,7 @@ impl RaftNetworkV2<Types> for Connection {
         if !has_entries {
             // This heartbeat may begin a linearizable read, which must not wait for a delayed
             // follower.
-            self.network.lazy_replication.cancel_delay();
+            self.network.lazy_replication.cancel_follower_append_delay();
         }
 
         let (lane, may_batch, timeout) = match bytes {
@@ -223,13 +223,18 @@ impl RaftNetworkV2<Types> for Connection {
             }
             RaftResponse::Append(response) => {
                 if has_entries {
-                    self.network.full_disks.clear_report(self.to);
-                    self.network.lazy_replication.record_append(self.to, first_index, entries, bytes);
+                    self.network.full_disks.clear_full_disk_report(self.to);
+                    self.network.lazy_replication.record_follower_append(
+                        self.to,
+                        first_index,
+                        entries,
+                        bytes,
+                    );
                 }
                 Ok(response)
             }
             RaftResponse::NoSpace => {
-                self.network.full_disks.record_full(self.to);
+                self.network.full_disks.record_full_disk_report(self.to);
                 Err(self.unreachable_error(&"its disk is full, its WAL accepts no entries"))
             }
             _ => Err(self.unexpected_response_error()),
@@ -270,7 +275,7 @@ impl RaftNetworkV2<Types> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let message = Message::Snapshot { vote, meta: snapshot.meta };
-        let mut transfer = self.network.forced_purges.catching_up.begin_snapshot(self.to);
+        let mut transfer = self.network.forced_purges.catching_up.track_snapshot_transfer(self.to);
         let response = tokio::select! {
             response = self.send_request(message, Lane::Data, false, SNAPSHOT_TIMEOUT, RPCTypes::InstallSnapshot) => response?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
@@ -312,7 +317,11 @@ pub(super) mod tests {
 
     /// Builds an append of `entries` blank entries after index `prev`, with the commit index
     /// `committed`.
-    pub(crate) fn append_request(prev: u64, entries: u64, committed: u64) -> AppendEntriesRequest<Types> {
+    pub(crate) fn new_append_entries_request(
+        prev: u64,
+        entries: u64,
+        committed: u64,
+    ) -> AppendEntriesRequest<Types> {
         let entries =
             (1..=entries).map(|n| RaftEntry::new(new_log_id(1, prev + n), EntryPayload::Blank)).collect();
         let vote = RaftVote::new_committed(1, 1);
@@ -322,7 +331,7 @@ pub(super) mod tests {
     }
 
     /// Returns the previous index, the number of entries and the commit index of `request`.
-    fn summarize_append(request: &AppendEntriesRequest<Types>) -> (u64, usize, u64) {
+    fn summarize_append_entries_request(request: &AppendEntriesRequest<Types>) -> (u64, usize, u64) {
         let index = |id: &Option<RaftLogId>| id.as_ref().map_or(0, RaftLogId::index);
         (index(&request.prev_log_id), request.entries.len(), index(&request.leader_commit))
     }
@@ -338,27 +347,27 @@ pub(super) mod tests {
         let send = |request| sender.unbounded_send(request).unwrap();
 
         // Appends with entries are sent immediately, even if more are queued.
-        send(append_request(4, 2, 4));
-        send(append_request(6, 1, 4));
-        assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((4, 2, 4)));
-        assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((6, 1, 4)));
+        send(new_append_entries_request(4, 2, 4));
+        send(new_append_entries_request(6, 1, 4));
+        assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((4, 2, 4)));
+        assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((6, 1, 4)));
 
         // An append that only announces a commit is dropped if another follows.
-        send(append_request(7, 0, 6));
-        send(append_request(7, 0, 7));
-        send(append_request(7, 3, 7));
-        assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((7, 3, 7)));
+        send(new_append_entries_request(7, 0, 6));
+        send(new_append_entries_request(7, 0, 7));
+        send(new_append_entries_request(7, 3, 7));
+        assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((7, 3, 7)));
         assert_eq!(start.elapsed(), Duration::ZERO);
 
         // If no append follows, the commit is announced after a short wait.
-        send(append_request(10, 0, 10));
-        assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((10, 0, 10)));
+        send(new_append_entries_request(10, 0, 10));
+        assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((10, 0, 10)));
         assert_eq!(start.elapsed(), COMMIT_WAIT);
 
         // An empty append at the end of the input stream is sent without waiting.
-        send(append_request(10, 0, 11));
+        send(new_append_entries_request(10, 0, 11));
         drop(sender);
-        assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((10, 0, 11)));
+        assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((10, 0, 11)));
         assert!(output.next().await.is_none());
         assert_eq!(start.elapsed(), COMMIT_WAIT);
     }

@@ -19,9 +19,9 @@ use crate::raft::types::RaftLogId;
 
 /// How long openraft may take to record a snapshot.
 const SNAPSHOT_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a forced purge blocks the replication of the affected entries. It is renewed each
-/// second while the log is too long. If it did not expire, it would withhold entries from a member
-/// although the log still has them.
+/// How long a forced purge of the Raft log blocks the replication of the affected entries. The
+/// block is renewed each second while the log is too long. Without an expiry, it would withhold
+/// entries from a member although the log still has them.
 const FORCED_PURGE_TTL: Duration = Duration::from_secs(5);
 
 /// Tracks the purge of a group's log past entries that some members still lack.
@@ -35,12 +35,12 @@ pub(crate) struct ForcedPurges {
 }
 
 impl ForcedPurges {
-    fn force_purge_up_to(&self, upto: u64) {
+    fn force_log_purge_up_to(&self, upto: u64) {
         *self.active.lock() = Some((upto, Instant::now() + FORCED_PURGE_TTL));
     }
 
     /// Whether a forced purge blocks sending the entries that follow index `prev`.
-    pub(crate) fn blocks_entries_after(&self, prev: u64) -> bool {
+    pub(crate) fn blocks_sending_entries_after(&self, prev: u64) -> bool {
         self.active.lock().is_some_and(|(upto, until)| prev < upto && Instant::now() < until)
     }
 }
@@ -53,9 +53,9 @@ impl Group {
     /// snapshot.
     pub(crate) async fn purge_log_to_durable_index(&self, force: bool) -> Result<(), Failure> {
         #[cfg(feature = "seeded_bugs")]
-        crate::raft::seeded_bugs::purge_applied_entries(&self.log, self.id, self.apply_target());
+        crate::raft::seeded_bugs::purge_applied_entries(&self.log, self.id, self.state_machine());
 
-        let durable = self.apply_target().durable_mark()?;
+        let durable = self.state_machine().durable_applied_state()?;
         let Some(durable) = durable.last else { return Ok(()) };
         let upto = match self.min_matched_index() {
             _ if force => durable.index(),
@@ -66,7 +66,7 @@ impl Group {
             return Ok(());
         }
 
-        self.raft().trigger().snapshot().await.map_err(|_| self.stopped_error())?;
+        self.raft().trigger().snapshot().await.map_err(|_| self.group_stopped_error())?;
         // openraft only purges entries that a snapshot covers, so wait until the snapshot is built.
         let snapshot_covers_purge = || {
             let data = self.raft().data_metrics();
@@ -80,14 +80,14 @@ impl Group {
             .unwrap_or_else(timed_out)?;
 
         if self.min_matched_index().is_some_and(|matched| matched < upto) {
-            self.forced_purges.force_purge_up_to(upto);
+            self.forced_purges.force_log_purge_up_to(upto);
         }
-        self.raft().trigger().purge_log(upto).await.map_err(|_| self.stopped_error())
+        self.raft().trigger().purge_log(upto).await.map_err(|_| self.group_stopped_error())
     }
 
     /// Whether this replica is the leader and keeps its log for a member that is catching up.
     pub(crate) fn has_member_catching_up(&self) -> bool {
-        self.forced_purges.catching_up.needs_log_retained(|replica| {
+        self.forced_purges.catching_up.needs_raft_log_for_catch_up(|replica| {
             self.leader_term()?;
             let (positions, last) = self.matched_indexes();
             Some(last.saturating_sub(*positions.get(&replica)?))
@@ -113,15 +113,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn forced_purge_blocks_only_purged_entries_and_expires() {
         let purges = ForcedPurges::default();
-        assert!(!purges.blocks_entries_after(0));
-        purges.force_purge_up_to(100);
+        assert!(!purges.blocks_sending_entries_after(0));
+        purges.force_log_purge_up_to(100);
         assert!(
-            purges.blocks_entries_after(0)
-                && purges.blocks_entries_after(99)
-                && !purges.blocks_entries_after(100),
+            purges.blocks_sending_entries_after(0)
+                && purges.blocks_sending_entries_after(99)
+                && !purges.blocks_sending_entries_after(100),
             "entries after 100 are still sent"
         );
         tokio::time::advance(FORCED_PURGE_TTL).await;
-        assert!(!purges.blocks_entries_after(0), "the block expires, as the purge may not have happened");
+        assert!(
+            !purges.blocks_sending_entries_after(0),
+            "the block expires, as the purge may not have happened"
+        );
     }
 }

@@ -35,7 +35,7 @@ pub(crate) fn empty_source_for_unreadable_shard(log: &Wal) -> Option<Arc<dyn Ser
 /// durable.
 pub(crate) fn purge_applied_entries(log: &Wal, group: storage::log::GroupId, target: &Target) {
     if log.seeded_bug() == Some(SeededBug::EarlyPurge)
-        && let Ok(mark) = target.applied_mark()
+        && let Ok(mark) = target.last_applied_state()
         && let Some(applied) = mark.last
     {
         // The seeded bug deliberately ignores errors.
@@ -45,16 +45,16 @@ pub(crate) fn purge_applied_entries(log: &Wal, group: storage::log::GroupId, tar
 
 /// Implements the seeded bugs `RepairIgnoresSizeLimit` and `ThrottleOverridesZones`: hides sizes or
 /// zones from replica placement.
-pub(crate) fn hide_sizes_or_zones(log: &Wal, layout: &mut Layout) {
+pub(crate) fn hide_sizes_or_zones_from_placement(log: &Wal, layout: &mut Layout) {
     match log.seeded_bug() {
         Some(SeededBug::RepairIgnoresSizeLimit) => layout.space = None,
         Some(SeededBug::ThrottleOverridesZones) => {
-            // While transfers to the best zone are throttled, erase the zones, so that further
-            // replicas go to any open node.
+            // While replica transfers to the best zone are throttled, erase the zones, so that
+            // further replicas go to any node that accepts replicas.
             let mut throttled = layout.clone();
             throttled.start_replica_changes(false);
             throttled.max_incoming_transfers = usize::MAX;
-            if !throttled.next_required_changes().is_empty() {
+            if !throttled.next_required_replica_changes().is_empty() {
                 let open = layout.nodes.values_mut().filter(|(_, capacity)| *capacity == NodeCapacity::Open);
                 open.for_each(|(site, _)| site.zone.clear());
             }

@@ -23,12 +23,12 @@ use crate::raft::log_store::new_flush_callback;
 use crate::raft::target::Target;
 use crate::raft::types::{RaftLogId, SnapshotMeta, StoredMembership, Types};
 
-/// The maximum number of entries in one apply job.
+/// The maximum number of Raft log entries that one job on the apply threads applies.
 const MAX_JOB_ENTRIES: usize = 64;
 /// The delay between two attempts to apply entries on a full disk.
 const DISK_FULL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The openraft handle of a group.
+/// The openraft handle of a Raft group.
 pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 
 /// The openraft state machine of one Raft group.
@@ -56,7 +56,7 @@ impl StateMachine {
         pool: Arc<ApplyPool>,
         log: Arc<Wal>,
     ) -> Result<(Self, watch::Receiver<Option<RaftLogId>>), StorageError> {
-        let mark = target.applied_mark()?;
+        let mark = target.last_applied_state()?;
         let (applied, watch) = watch::channel(mark.last);
         Ok((Self { group_id, target, mark, pool, log, applied }, watch))
     }
@@ -98,7 +98,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 // A flush of any shard may persist the meta table at any moment, so its entries
                 // must be durable in the WAL first. Shards wait for the WAL when they are flushed.
                 let (callback, logged) = new_flush_callback();
-                self.log.flush_barrier(callback).map_err(io::Error::other)?;
+                self.log.notify_when_durable(callback).map_err(io::Error::other)?;
                 logged.await?;
             }
 
@@ -106,7 +106,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 let (done, wait) = tokio::sync::oneshot::channel();
                 let entries = std::mem::take(&mut chunk);
                 let job = ApplyJob { target: self.target.clone(), mark: self.mark.clone(), entries, done };
-                self.pool.submit_job(self.group_id, job);
+                self.pool.submit_apply_job(self.group_id, job);
                 match wait.await.map_err(|_| io::Error::other("the apply threads have stopped"))? {
                     Ok(mark) => self.mark = mark,
                     Err(ApplyFailure { error, remaining: Some((mark, remaining)) }) => {
@@ -156,7 +156,7 @@ impl RaftStateMachine<Types> for StateMachine {
             }
         }
 
-        self.mark = self.target.applied_mark().map_err(io::Error::other)?;
+        self.mark = self.target.last_applied_state().map_err(io::Error::other)?;
         self.applied.send_replace(self.mark.last);
         Ok(())
     }
@@ -164,8 +164,8 @@ impl RaftStateMachine<Types> for StateMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot>>, io::Error> {
-        let mark = self.target.durable_mark().map_err(io::Error::other)?;
-        Ok(mark.last.is_some().then(|| virtual_snapshot(mark)))
+        let mark = self.target.durable_applied_state().map_err(io::Error::other)?;
+        Ok(mark.last.is_some().then(|| raft_snapshot_without_data(mark)))
     }
 }
 
@@ -184,12 +184,14 @@ impl RaftSnapshotBuilder<Types> for VirtualSnapshotBuilder {
     async fn build_snapshot(
         &mut self,
     ) -> Result<openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot>, io::Error> {
-        let mark = self.0.durable_mark().map_err(io::Error::other)?;
-        Ok(virtual_snapshot(mark))
+        let mark = self.0.durable_applied_state().map_err(io::Error::other)?;
+        Ok(raft_snapshot_without_data(mark))
     }
 }
 
-fn virtual_snapshot(mark: AppliedMark) -> openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot> {
+fn raft_snapshot_without_data(
+    mark: AppliedMark,
+) -> openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot> {
     let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership };
     Snapshot { meta, snapshot: VirtualSnapshot(None) }
 }

@@ -31,11 +31,11 @@ impl RaftSnapshotBuilder<Types> for MemoryMachine {
     type SnapshotData = BTreeMap<u64, u64>;
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<Types, Self::SnapshotData>, io::Error> {
-        Ok(snapshot_at_mark(&self.mark))
+        Ok(empty_snapshot_at_applied_index(&self.mark))
     }
 }
 
-fn snapshot_at_mark(mark: &AppliedMark) -> SnapshotOf<Types, BTreeMap<u64, u64>> {
+fn empty_snapshot_at_applied_index(mark: &AppliedMark) -> SnapshotOf<Types, BTreeMap<u64, u64>> {
     let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership.clone() };
     Snapshot { meta, snapshot: BTreeMap::new() }
 }
@@ -83,7 +83,7 @@ impl RaftStateMachine<Types> for MemoryMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<SnapshotOf<Types, Self::SnapshotData>>, io::Error> {
-        Ok(self.snapshot.as_ref().map(snapshot_at_mark))
+        Ok(self.snapshot.as_ref().map(empty_snapshot_at_applied_index))
     }
 }
 

@@ -1,4 +1,5 @@
-//! The target of committed entries: a shard, or the table of the meta group.
+//! The state machine to which committed Raft entries are applied: a shard, or the key-value table
+//! of the cluster's metadata group.
 
 use std::sync::Arc;
 
@@ -19,48 +20,53 @@ pub(crate) enum Target {
 }
 
 impl Target {
-    pub(crate) fn apply_entry(&self, index: u64, entry: &[u8], mark: &[u8]) -> Result<Applied, StorageError> {
+    pub(crate) fn apply_log_entry(
+        &self,
+        index: u64,
+        entry: &[u8],
+        mark: &[u8],
+    ) -> Result<Applied, StorageError> {
         match self {
             Self::Shard(shard) => shard.apply_entry(LogIndex(index), entry, mark).map(Applied::Reports),
             Self::Meta(store) => {
-                command::apply_command(store.meta_table(), LogIndex(index), entry, mark).map(Applied::Meta)
+                command::apply_meta_group_command(store.meta_table(), LogIndex(index), entry, mark)
+                    .map(Applied::Meta)
             }
         }
     }
 
-    /// Advances the applied mark past a log entry that does not change the state machine.
-    pub(crate) fn skip_entry(&self, index: u64, mark: &[u8]) -> Result<(), StorageError> {
+    /// Records a Raft log entry as applied without changing the state machine's data.
+    pub(crate) fn advance_past_log_entry(&self, index: u64, mark: &[u8]) -> Result<(), StorageError> {
         match self {
             Self::Shard(shard) => {
-                shard.advance_applied_mark(LogIndex(index), mark);
+                shard.advance_applied_raft_state(LogIndex(index), mark);
                 Ok(())
             }
             Self::Meta(store) => store.meta_table().apply_writes(LogIndex(index), &[], mark),
         }
     }
 
-    /// Returns the last applied mark (log id and membership) that is durable and so survives a
-    /// crash.
-    pub(crate) fn durable_mark(&self) -> Result<AppliedMark, StorageError> {
+    /// Returns the last applied log id and membership that are durable and so survive a crash.
+    pub(crate) fn durable_applied_state(&self) -> Result<AppliedMark, StorageError> {
         let (index, bytes) = match self {
-            Self::Shard(shard) => shard.durable_mark(),
-            Self::Meta(store) => store.meta_table().durable_mark(),
+            Self::Shard(shard) => shard.durable_raft_state(),
+            Self::Meta(store) => store.meta_table().durable_index_and_raft_state(),
         };
-        decode_mark(index, &bytes)
+        decode_applied_state(index, &bytes)
     }
 
-    /// Returns the applied mark (log id and membership) after the last applied entry, which may not
-    /// be durable yet.
-    pub(crate) fn applied_mark(&self) -> Result<AppliedMark, StorageError> {
+    /// Returns the log id and membership as of the last applied entry, which may not be durable
+    /// yet.
+    pub(crate) fn last_applied_state(&self) -> Result<AppliedMark, StorageError> {
         let (index, bytes) = match self {
-            Self::Shard(shard) => shard.applied_mark(),
-            Self::Meta(store) => store.meta_table().applied_mark(),
+            Self::Shard(shard) => shard.applied_raft_state(),
+            Self::Meta(store) => store.meta_table().applied_index_and_raft_state(),
         };
-        decode_mark(index, &bytes)
+        decode_applied_state(index, &bytes)
     }
 
     /// Returns the identifier of this state machine in snapshot transfers.
-    pub(crate) fn transfer_subject(&self) -> Subject {
+    pub(crate) fn snapshot_transfer_subject(&self) -> Subject {
         match self {
             Self::Shard(shard) => Subject::Shard(shard.id()),
             Self::Meta(_) => Subject::Meta,
@@ -68,7 +74,7 @@ impl Target {
     }
 }
 
-fn decode_mark(index: LogIndex, bytes: &[u8]) -> Result<AppliedMark, StorageError> {
+fn decode_applied_state(index: LogIndex, bytes: &[u8]) -> Result<AppliedMark, StorageError> {
     AppliedMark::decode(bytes).ok_or_else(|| {
         StorageError::corrupt("replication's mark", format!("failed to decode at log index {index}"))
     })

@@ -30,7 +30,7 @@ pub(crate) enum Applied {
     Nothing,
     /// The result of a shard's entry: a report for each write batch in it.
     Reports(Vec<ShardReport>),
-    /// The result of a meta command: whether its conditions held.
+    /// The result of a compare-and-set command in the meta group: whether its conditions held.
     Meta(bool),
 }
 

@@ -408,7 +408,7 @@ mod tests {
     }
 
     prop_compose! {
-        fn arb_append()(
+        fn arb_append_entries_request()(
             vote in arb_vote(),
             prev in arb_log_id(),
             leader_commit in arb_log_id(),
@@ -428,7 +428,7 @@ mod tests {
             request
         };
         prop_oneof![
-            arb_append(),
+            arb_append_entries_request(),
             (arb_vote(), arb_log_id(), any::<bool>()).prop_map(move |fields| Message::Vote(request(fields))),
             (arb_vote(), arb_log_id(), any::<bool>())
                 .prop_map(move |fields| Message::PreVote(request(fields))),

@@ -13,11 +13,11 @@ use super::{LocalShards, late_admission};
 pub trait SeriesAdmission: Send + Sync {
     /// Whether `batch` must pass admission control even though it identifies all its series by ref
     /// and has no metadata.
-    fn must_check_known_series(&self, batch: &ShardBatch) -> bool;
+    fn needs_admission_for_existing_series(&self, batch: &ShardBatch) -> bool;
 
-    /// Returns the parts of `batch` that `shard`, which this node leads in `term`, must not store.
-    /// An error fails the whole batch.
-    fn check_admission<'a>(
+    /// Returns the series and metadata of `batch` that `shard`, which this node leads in `term`,
+    /// must not store. An error fails the whole batch.
+    fn find_inadmissible_series_and_metadata<'a>(
         &'a self,
         shard: &'a Arc<Shard>,
         term: u64,
@@ -25,7 +25,8 @@ pub trait SeriesAdmission: Send + Sync {
     ) -> BoxFuture<'a, Result<Exclusions, Failure>>;
 }
 
-/// The parts of a batch that are not stored. All lists of positions are in ascending order.
+/// The series and metadata entries of a write batch that are not stored. All lists of positions are
+/// in ascending order.
 #[derive(Debug, Default)]
 pub struct Exclusions {
     /// The series of the batch that are rejected because they exceed a limit.
@@ -55,18 +56,19 @@ impl LocalShards {
     ) -> Result<ShardReport, ShardWriteError> {
         let has_new_series_or_metadata = !batch.metadata.is_empty()
             || batch.series.iter().any(|series| matches!(series, ShardSeries::New { .. }));
-        let admission = self
-            .admission
-            .get()
-            .filter(|admission| has_new_series_or_metadata || admission.must_check_known_series(&batch));
+        let admission = self.admission.get().filter(|admission| {
+            has_new_series_or_metadata || admission.needs_admission_for_existing_series(&batch)
+        });
         let Some(admission) = admission else { return handle.write_batch(batch).await };
 
         let term = match handle.group.leader_term() {
             Some(term) => term,
             None => handle.group.wait_for_leadership(self.context.config.leader_wait).await?,
         };
-        let Exclusions { rejected, stale_marker_only_series: lone_markers, metadata } =
-            admission.check_admission(&handle.shard, term, &batch).await.map_err(ShardWriteError::Failed)?;
+        let Exclusions { rejected, stale_marker_only_series: lone_markers, metadata } = admission
+            .find_inadmissible_series_and_metadata(&handle.shard, term, &batch)
+            .await
+            .map_err(ShardWriteError::Failed)?;
 
         if !metadata.is_empty() {
             let entries = batch.metadata.iter().enumerate();
@@ -80,13 +82,13 @@ impl LocalShards {
         let (marker_counts, _) = remove_samples(&mut batch, &lone_markers);
         let positions = rejected.as_ref().map_or(&[][..], |rejected| &rejected.positions);
         let (removed, first_timestamp) = remove_samples(&mut batch, positions);
-        let admitted_late = self.rejected_series.lock().record_rejected_and_find_admitted(
+        let admitted_late = self.rejected_series.lock().record_rejections_and_find_readmitted_series(
             &batch,
             positions,
             self.context.clock.now_ms(),
         );
         if !admitted_late.is_empty() {
-            late_admission::mark_admitted_late(Arc::make_mut(&mut batch), &admitted_late);
+            late_admission::mark_previously_rejected_series(Arc::make_mut(&mut batch), &admitted_late);
         }
 
         let mut report = handle.write_batch(batch).await?;
@@ -109,7 +111,7 @@ fn remove_samples(batch: &mut Arc<ShardBatch>, positions: &[usize]) -> (Counts, 
     if positions.is_empty() {
         return (Counts::default(), None);
     }
-    let (kept, first_timestamp) = without_samples_of(batch, positions);
+    let (kept, first_timestamp) = copy_batch_without_series_samples(batch, positions);
     let removed = Counts {
         samples: (batch.samples.len() - kept.samples.len()) as u64,
         histograms: (batch.histograms.len() - kept.histograms.len()) as u64,
@@ -122,7 +124,7 @@ fn remove_samples(batch: &mut Arc<ShardBatch>, positions: &[usize]) -> (Counts, 
 /// Returns a copy of the batch without the samples of the series at `positions`, and the first
 /// removed timestamp. The series stay listed, so that the positions in the report remain valid; a
 /// series without samples is not created.
-fn without_samples_of(batch: &ShardBatch, positions: &[usize]) -> (ShardBatch, Option<i64>) {
+fn copy_batch_without_series_samples(batch: &ShardBatch, positions: &[usize]) -> (ShardBatch, Option<i64>) {
     let mut kept = batch.clone();
     (kept.samples, kept.starts, kept.histograms, kept.histogram_starts) = Default::default();
 

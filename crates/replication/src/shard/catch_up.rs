@@ -25,7 +25,7 @@ use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::messages::{Request, Response};
 use crate::raft::group::Group;
-use crate::raft::install::{FetchedSnapshot, snapshot_log_id, snapshot_mark};
+use crate::raft::install::{FetchedSnapshot, snapshot_applied_state, snapshot_log_id};
 use crate::raft::state_machine::VirtualSnapshot;
 use crate::raft::target::Target;
 use crate::raft::types::{RaftVote, SnapshotMeta, Types};
@@ -44,15 +44,15 @@ pub(crate) fn finish_interrupted_install(
     subject: Subject,
     replica: ReplicaId,
 ) -> Result<(), ReplicationError> {
-    let dir = context.data_dir.incoming_dir(replica.0);
+    let dir = context.data_dir.incoming_snapshot_dir(replica.0);
     if !dir.try_exists().map_err(ReplicationError::io(dir.display().to_string(), "check existence"))? {
         return Ok(());
     }
 
     let incoming = IncomingState::open(&dir, subject)?;
     let snapshot_log_id = snapshot_log_id(&incoming)?;
-    // Installation purges the log first. Until then the old state is intact, and the fetched pieces
-    // are kept for the next transfer.
+    // Installing a snapshot purges the Raft log first. Until then the replica's old state is
+    // intact, and the downloaded snapshot data is kept for the next transfer.
     let has_begun =
         incoming.is_complete() && context.log.group_state(GroupId(replica.0))?.purged == snapshot_log_id;
     if !has_begun || snapshot_log_id.is_none() {
@@ -69,7 +69,7 @@ pub(crate) fn finish_interrupted_install(
 /// already has.
 pub(crate) fn encode_snapshot_request(subject: Subject, known_pieces: &[u128]) -> Bytes {
     let mut out = Writer(vec![VERSION]);
-    out.write_u64(subject.group_number());
+    out.write_u64(subject.raft_group_number());
     for hash in known_pieces {
         out.0.extend_from_slice(&hash.to_le_bytes());
     }
@@ -81,7 +81,7 @@ fn decode_snapshot_request(bytes: &[u8]) -> Option<(Subject, HashSet<u128>)> {
     if input.read_u8()? != VERSION {
         return None;
     }
-    let subject = Subject::from_group_number(input.read_u64()?)?;
+    let subject = Subject::from_raft_group_number(input.read_u64()?)?;
     let (hashes, rest) = input.0.as_chunks::<16>();
     rest.is_empty().then(|| (subject, hashes.iter().map(|hash| u128::from_le_bytes(*hash)).collect()))
 }
@@ -91,13 +91,13 @@ fn decode_snapshot_request(bytes: &[u8]) -> Option<(Subject, HashSet<u128>)> {
 pub(crate) fn serve_snapshot(local: &LocalShards, request: &[u8]) -> Result<rpc::SnapshotParts, Failure> {
     let (subject, known_pieces) = decode_snapshot_request(request)
         .ok_or_else(|| Failure::invalid("failed to decode a state request"))?;
-    let group = local.context.group_by_subject(subject)?;
+    let group = local.context.raft_group_for_shard_or_meta(subject)?;
     if let Some(reason) = local.quarantine.quarantine_reason(group.id.0) {
         return Err(Failure::unavailable(reason, RETRY_AFTER));
     }
 
     Ok(Box::new(move |send_piece| {
-        let exported = match group.apply_target() {
+        let exported = match group.state_machine() {
             Target::Shard(shard) => shard.export_snapshot(&known_pieces, send_piece),
             Target::Meta(store) => store.meta_table().export_snapshot(&known_pieces, send_piece),
         };
@@ -118,22 +118,23 @@ pub(crate) async fn fetch_and_install_snapshot(
 ) -> Result<SnapshotResponse<Types>, Failure> {
     let _transfer_guard = group.catch_up_lock().lock().await;
     if !local.context.groups.read().get(&group.id.0).is_some_and(|current| Arc::ptr_eq(current, group)) {
-        // The group was restarted meanwhile, and its new instance owns the incoming directory.
+        // The Raft group was restarted meanwhile, and its new instance owns the directory into
+        // which snapshots are downloaded.
         return Err(Failure::unavailable(format!("{} is starting", group.name), RETRY_AFTER));
     }
 
-    let subject = group.apply_target().transfer_subject();
+    let subject = group.state_machine().snapshot_transfer_subject();
     let replica = ReplicaId(group.id.0);
     let incoming = fetch_snapshot(
         &local.context,
         subject,
         &group.name,
-        &local.context.data_dir.incoming_dir(replica.0),
+        &local.context.data_dir.incoming_snapshot_dir(replica.0),
         from,
     )
     .await?;
 
-    let mark = snapshot_mark(&incoming)?.unwrap_or_default();
+    let mark = snapshot_applied_state(&incoming)?.unwrap_or_default();
     let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership };
     let store = Arc::clone(&local.context.store);
     let log = Arc::clone(&local.context.log);
@@ -143,7 +144,7 @@ pub(crate) async fn fetch_and_install_snapshot(
     let response = installed.map_err(|error| Failure::internal(format!("{}: {error}", group.name)))?;
 
     local.context.metrics.installed_snapshots.inc();
-    local.notify_state_change();
+    local.notify_group_state_change();
     Ok(response)
 }
 
@@ -159,7 +160,7 @@ pub(crate) async fn fetch_snapshot(
 ) -> Result<IncomingState, Failure> {
     tracing::info!(group = %name, from = context.node_name(from), "fetching state from another node");
     let Subject::Shard(shard) = subject else {
-        return fetch_snapshot_pieces(context, subject, name, dir, from).await;
+        return download_raft_snapshot(context, subject, name, dir, from).await;
     };
 
     // The shard's size is only used for progress reports, so the transfer proceeds even if it is
@@ -171,13 +172,13 @@ pub(crate) async fn fetch_snapshot(
         _ => 0,
     };
 
-    context.snapshot_transfers.begin_transfer(shard, total_bytes, context.clock.monotonic_time());
-    let fetched = fetch_snapshot_pieces(context, subject, name, dir, from).await;
-    context.snapshot_transfers.end_transfer(shard);
+    context.snapshot_transfers.record_transfer_start(shard, total_bytes, context.clock.monotonic_time());
+    let fetched = download_raft_snapshot(context, subject, name, dir, from).await;
+    context.snapshot_transfers.record_transfer_end(shard);
     fetched
 }
 
-async fn fetch_snapshot_pieces(
+async fn download_raft_snapshot(
     context: &Context,
     subject: Subject,
     name: &str,
@@ -190,7 +191,7 @@ async fn fetch_snapshot_pieces(
     let pool = &context.raft.pool;
     let opened = pool.run_blocking(move || {
         let mut incoming = IncomingState::open(&dir, subject)?;
-        incoming.restart_transfer()?;
+        incoming.restart_snapshot_transfer()?;
         if let Subject::Shard(shard) = subject {
             store.stage_local_day_files(shard, &mut incoming);
         }
@@ -202,7 +203,11 @@ async fn fetch_snapshot_pieces(
     let mut bytes = 0_u64;
     let mut parts = context
         .peers
-        .fetch_snapshot(from, encode_snapshot_request(subject, &incoming.staged_hashes()), PIECE_TIMEOUT)
+        .fetch_snapshot(
+            from,
+            encode_snapshot_request(subject, &incoming.hashes_of_received_snapshot_data()),
+            PIECE_TIMEOUT,
+        )
         .await?;
     while !incoming.is_complete() {
         let next = tokio::time::timeout(PIECE_TIMEOUT, parts.next()).await;
@@ -230,7 +235,7 @@ async fn fetch_snapshot_pieces(
         }
 
         let staged = pool.run_blocking(move || {
-            incoming.receive_piece(&piece)?;
+            incoming.receive_snapshot_piece(&piece)?;
             Ok::<_, StorageError>(incoming)
         });
         incoming = staged.await??;

@@ -82,12 +82,12 @@ impl CorruptReplicas {
 
     /// Records that the local replica of a shard differed from the others. Returns whether this is
     /// the first time.
-    pub(crate) fn record_divergence(&self, shard: ShardId) -> bool {
+    pub(crate) fn record_replica_divergence(&self, shard: ShardId) -> bool {
         self.diverged_shards.lock().insert(shard)
     }
 
     /// Returns a status message for the operator about each corruption.
-    pub(crate) fn status_messages(&self) -> Vec<String> {
+    pub(crate) fn corruption_status_messages(&self) -> Vec<String> {
         let describe = |subject: String, reason: &str, blocker: &str| {
             let blocker =
                 if blocker.is_empty() { "it is about to be rebuilt from other nodes" } else { blocker };
@@ -120,17 +120,22 @@ mod tests {
         corrupt.record_corruption(7, ShardId(3), "a page");
         corrupt.record_corruption(7, ShardId(3), "another page");
         assert_eq!(
-            corrupt.status_messages(),
+            corrupt.corruption_status_messages(),
             ["the local replica of shard 3 is corrupt (a page): it is about to be rebuilt from other nodes"]
         );
 
         corrupt.set_repair_blocker(Some(7), "a page", "it is the only one".into());
         corrupt.set_repair_blocker(None, "a file", "others are away".into());
-        assert!(corrupt.status_messages()[0].ends_with("is corrupt (a file): others are away"));
-        assert!(corrupt.status_messages()[1].ends_with("(a page): it is the only one"));
+        assert!(corrupt.corruption_status_messages()[0].ends_with("is corrupt (a file): others are away"));
+        assert!(corrupt.corruption_status_messages()[1].ends_with("(a page): it is the only one"));
 
         corrupt.retain(|replica| replica != 7);
-        assert_eq!((corrupt.list_corrupt_replicas().len(), corrupt.status_messages().len()), (0, 1));
-        assert!(corrupt.record_divergence(ShardId(3)) && !corrupt.record_divergence(ShardId(3)));
+        assert_eq!(
+            (corrupt.list_corrupt_replicas().len(), corrupt.corruption_status_messages().len()),
+            (0, 1)
+        );
+        assert!(
+            corrupt.record_replica_divergence(ShardId(3)) && !corrupt.record_replica_divergence(ShardId(3))
+        );
     }
 }

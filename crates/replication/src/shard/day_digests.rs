@@ -31,16 +31,17 @@ const SAMPLES_PER_STEP: u64 = 100_000;
 const SAMPLES_PER_BYTE: u64 = 2;
 const DAY_MS: i64 = 86_400_000;
 
-/// The digests of the completed days in this node's replicas.
+/// The digests (content hashes) of each completed day of samples in this node's replicas.
 #[derive(Debug, Default)]
 pub(crate) struct Digests {
     by_day: Mutex<BTreeMap<(ShardId, i64), Digest>>,
-    /// The days on whose digest all replicas were found to agree.
+    /// The shards and days for which all replicas were found to have the same digest of the stored
+    /// samples.
     agreed: Mutex<BTreeSet<(ShardId, i64)>>,
 }
 
 impl Digests {
-    pub(crate) fn set_digest(&self, shard: ShardId, day: i64, digest: Option<Digest>) {
+    pub(crate) fn set_day_digest(&self, shard: ShardId, day: i64, digest: Option<Digest>) {
         self.agreed.lock().remove(&(shard, day));
         let mut by_day = self.by_day.lock();
         match digest {
@@ -53,17 +54,17 @@ impl Digests {
     /// computed.
     pub(crate) fn get(&self, shard: &Shard, day: i64) -> Option<Digest> {
         let digest = *self.by_day.lock().get(&(shard.id(), day))?;
-        shard.revalidate_digest(day, digest)
+        shard.revalidate_day_digest(day, digest)
     }
 
     /// Whether there is at least one day for which all replicas were found to have the same digest.
     #[cfg(test)]
-    pub(crate) fn has_agreed_day(&self) -> bool {
+    pub(crate) fn has_day_digest_confirmed_by_all_replicas(&self) -> bool {
         !self.agreed.lock().is_empty()
     }
 
     /// Returns the days of a shard that have a digest which not all replicas have confirmed yet.
-    fn unconfirmed_days(&self, shard: ShardId) -> Vec<i64> {
+    fn days_with_unconfirmed_digest(&self, shard: ShardId) -> Vec<i64> {
         let agreed = self.agreed.lock();
         let by_day = self.by_day.lock();
         let days = by_day.range((shard, i64::MIN)..=(shard, i64::MAX)).map(|((_, day), _)| *day);
@@ -78,7 +79,7 @@ pub(crate) fn format_day(day: i64) -> String {
 
 /// Computes the digest of a day in a local replica. `throttle` waits for the time that reading the
 /// given number of bytes may take. Returns `None` if the day changed meanwhile.
-pub(crate) async fn compute_digest<F: Future<Output = ()>>(
+pub(crate) async fn compute_day_digest<F: Future<Output = ()>>(
     context: &Context,
     shard: &Arc<Shard>,
     day: i64,
@@ -86,19 +87,19 @@ pub(crate) async fn compute_digest<F: Future<Output = ()>>(
 ) -> Result<Option<Digest>, Failure> {
     let pool = &context.raft.pool;
     let task_shard = Arc::clone(shard);
-    let mut digest_state = pool.run_blocking(move || task_shard.begin_digest(day)).await??;
+    let mut digest_state = pool.run_blocking(move || task_shard.begin_day_digest(day)).await??;
 
     loop {
         let task_shard = Arc::clone(shard);
         let read = move || {
-            let read = task_shard.advance_digest(&mut digest_state, SAMPLES_PER_STEP);
+            let read = task_shard.hash_next_metrics_into_digest(&mut digest_state, SAMPLES_PER_STEP);
             (digest_state, read)
         };
         let (updated_state, read) = pool.run_blocking(read).await?;
         digest_state = updated_state;
 
         match read? {
-            0 => return Ok(shard.finish_digest(&digest_state)),
+            0 => return Ok(shard.finish_day_digest(&digest_state)),
             samples => throttle(samples / SAMPLES_PER_BYTE).await,
         }
     }
@@ -106,7 +107,7 @@ pub(crate) async fn compute_digest<F: Future<Output = ()>>(
 
 /// Responds with the digests of the requested local replicas and days, omitting those without a
 /// valid digest.
-pub(crate) fn report_digests(local: &LocalShards, requested: &[(u64, i64)]) -> Response {
+pub(crate) fn build_day_digests_response(local: &LocalShards, requested: &[(u64, i64)]) -> Response {
     let ready = local.ready_shards();
     let found = requested.iter().filter_map(|(replica, day)| {
         let (_, handle) = ready.iter().find(|(_, handle)| handle.group.id.0 == *replica)?;
@@ -116,14 +117,14 @@ pub(crate) fn report_digests(local: &LocalShards, requested: &[(u64, i64)]) -> R
 }
 
 /// Returns the hashes by replica if all digests are valid at a common log entry, otherwise `None`.
-fn comparable_hashes(digests: &BTreeMap<u64, Digest>) -> Option<BTreeMap<u64, u64>> {
+fn replica_hashes_at_common_log_index(digests: &BTreeMap<u64, Digest>) -> Option<BTreeMap<u64, u64>> {
     let from = digests.values().map(|digest| digest.from).max()?;
     let until = digests.values().map(|digest| digest.until).min()?;
     (from <= until).then(|| digests.iter().map(|(replica, digest)| (*replica, digest.hash)).collect())
 }
 
 /// Compares the day digests between the replicas of each shard that this node leads.
-pub(crate) async fn compare_digests(local: &Arc<LocalShards>) {
+pub(crate) async fn compare_day_digests_across_replicas(local: &Arc<LocalShards>) {
     let context = &local.context;
     let mut requests: BTreeMap<NodeId, Vec<(u64, i64)>> = BTreeMap::new();
     let mut comparisons = Vec::new();
@@ -132,8 +133,8 @@ pub(crate) async fn compare_digests(local: &Arc<LocalShards>) {
             continue;
         }
 
-        let members = state_comparison::other_members(&handle.group);
-        for day in local.digests.unconfirmed_days(shard) {
+        let members = state_comparison::other_raft_group_members(&handle.group);
+        for day in local.digests.days_with_unconfirmed_digest(shard) {
             let Some(local_digest) =
                 local.digests.get(&handle.shard, day).filter(|_| comparisons.len() < MAX_DAYS_PER_COMPARISON)
             else {
@@ -164,9 +165,12 @@ pub(crate) async fn compare_digests(local: &Arc<LocalShards>) {
     for (shard, day, local_digest, group, members) in comparisons {
         let remote_digests = members.keys().filter_map(|id| Some((*id, *reported_digests.get(&(*id, day))?)));
         let digests: BTreeMap<u64, Digest> = remote_digests.chain([(group.id.0, local_digest)]).collect();
-        let Some(hashes) = comparable_hashes(&digests) else { continue };
+        let Some(hashes) = replica_hashes_at_common_log_index(&digests) else { continue };
 
-        match state_comparison::determine_correct_state(&state_comparison::stable_voters(&group), &hashes) {
+        match state_comparison::find_quorum_state_hash(
+            &state_comparison::voters_unless_joint_consensus(&group),
+            &hashes,
+        ) {
             Verdict::Identical if digests.len() > members.len() => {
                 local.digests.agreed.lock().insert((shard, day));
             }
@@ -204,7 +208,7 @@ async fn notify_digest_mismatch(
     from: LogIndex,
 ) {
     if node == local.context.node {
-        return handle_digest_mismatch(local, replica, day, hash, from);
+        return recheck_day_after_digest_mismatch(local, replica, day, hash, from);
     }
 
     let request = Request::DayMismatch { replica, day, hash, from: from.0 };
@@ -214,10 +218,10 @@ async fn notify_digest_mismatch(
     }
 }
 
-/// Handles a report that a quorum has the digest `hash` for a day, and that the local replica has
-/// had a different one since the entry `from`. Rereads the day and withdraws the replica if it
-/// still differs. A day that has changed since is compared again later.
-pub(crate) fn handle_digest_mismatch(
+/// Handles a report that a quorum of replicas has the digest `hash` for a day's samples, and that
+/// the local replica has had a different one since the log index `from`. Rereads the day and
+/// withdraws the replica if it still differs. A day that has changed since is compared again later.
+pub(crate) fn recheck_day_after_digest_mismatch(
     local: &Arc<LocalShards>,
     replica: u64,
     day: i64,
@@ -229,22 +233,22 @@ pub(crate) fn handle_digest_mismatch(
 
     let local = Arc::clone(local);
     local.context.raft.data_runtime.clone().spawn(async move {
-        let recomputed = compute_digest(&local.context, &handle.shard, day, |_| std::future::ready(())).await;
+        let recomputed = compute_day_digest(&local.context, &handle.shard, day, |_| std::future::ready(())).await;
         match recomputed {
             Ok(Some(digest)) if digest.hash != hash && digest.from == from => {}
-            Ok(digest) => return local.digests.set_digest(shard, day, digest),
+            Ok(digest) => return local.digests.set_day_digest(shard, day, digest),
             // A read error means corruption, which the read has already recorded.
             Err(failure) => return tracing::warn!(shard = shard.0, error = %failure, "failed to read a day that differs"),
         }
 
         let reason = format!("its samples of {} differ from the quorum's", format_day(day));
-        if !local.corrupt.record_divergence(shard) {
+        if !local.corrupt.record_replica_divergence(shard) {
             tracing::error!(shard = shard.0, %reason, "a rebuilt replica differs again; keeping it. Please report this bug");
             return;
         }
 
-        handle.shard.block_reads(Some(format!("the local replica of shard {shard} has diverged: {reason}")));
-        local.set_state(shard, ShardState::Failed(reason.clone()));
+        handle.shard.set_read_rejection_reason(Some(format!("the local replica of shard {shard} has diverged: {reason}")));
+        local.set_shard_state(shard, ShardState::Failed(reason.clone()));
         local.corrupt.record_corruption(replica, shard, &reason);
     });
 }
@@ -254,9 +258,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_digests_valid_at_a_common_entry_are_compared() {
+    fn only_replica_digests_valid_at_a_common_log_index_are_compared() {
         let digest = |hash, from, until| Digest { hash, from: LogIndex(from), until: LogIndex(until) };
-        let hashes_of = |digests: &[Digest]| comparable_hashes(&(1..).zip(digests.iter().copied()).collect());
+        let hashes_of = |digests: &[Digest]| {
+            replica_hashes_at_common_log_index(&(1..).zip(digests.iter().copied()).collect())
+        };
         assert_eq!(hashes_of(&[digest(7, 1, 9), digest(8, 9, 20)]), Some(BTreeMap::from([(1, 7), (2, 8)])));
         assert_eq!(hashes_of(&[digest(7, 1, 9), digest(8, 10, 20)]), None, "the day changed in between");
         assert_eq!(hashes_of(&[]), None);

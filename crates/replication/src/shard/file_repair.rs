@@ -41,10 +41,10 @@ impl FileRequest {
         })
     }
 
-    /// Returns a function that produces the pieces of the file for the peer that sent this request.
-    pub(crate) fn serve_file(self, context: &Context) -> Result<rpc::SnapshotParts, Failure> {
+    /// Returns a function that streams the day file, in pieces, to the peer that sent this request.
+    pub(crate) fn serve_day_file(self, context: &Context) -> Result<rpc::SnapshotParts, Failure> {
         let Target::Shard(shard) =
-            context.group_by_subject(Subject::Shard(self.shard))?.apply_target().clone()
+            context.raft_group_for_shard_or_meta(Subject::Shard(self.shard))?.state_machine().clone()
         else {
             return Err(Failure::internal("the meta group has no day files"));
         };
@@ -53,7 +53,7 @@ impl FileRequest {
 }
 
 /// Replaces a corrupt file of `shard`, trying each of the `sources`. Fails with the last error.
-pub(crate) async fn repair_from_peers(
+pub(crate) async fn repair_day_file_from_peers(
     context: &Context,
     shard: &Arc<Shard>,
     file: &CorruptDayFile,
@@ -82,9 +82,9 @@ async fn fetch_day_file(
     file: &CorruptDayFile,
     source: NodeId,
 ) -> Result<IncomingState, Failure> {
-    context.disk_guard.check_space_for(file.id.size)?;
+    context.disk_guard.check_disk_space_for(file.id.size)?;
     let pool = &context.raft.pool;
-    let dir = context.data_dir.repair_dir(shard);
+    let dir = context.data_dir.shard_repair_dir(shard);
     let mut incoming = pool.run_blocking(move || IncomingState::open(&dir, Subject::Shard(shard))).await??;
 
     // Always fetch the file, because an already staged file may be a link to the corrupt one.
@@ -96,7 +96,8 @@ async fn fetch_day_file(
     {
         let piece = piece?;
         context.metrics.fetched_bytes.inc_by(piece.len() as u64);
-        incoming = pool.run_blocking(move || incoming.receive_piece(&piece).map(|_| incoming)).await??;
+        incoming =
+            pool.run_blocking(move || incoming.receive_snapshot_piece(&piece).map(|_| incoming)).await??;
     }
 
     if incoming.has_complete_day_file(file.id) { Ok(incoming) } else { Err(incomplete()) }

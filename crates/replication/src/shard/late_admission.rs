@@ -30,7 +30,7 @@ fn new_series_key(batch: &ShardBatch, position: usize) -> Option<u64> {
 impl RejectedSeriesLog {
     /// Records the series at the `rejected` positions of `batch`. Returns the positions of the
     /// other series that were rejected earlier.
-    pub(super) fn record_rejected_and_find_admitted(
+    pub(super) fn record_rejections_and_find_readmitted_series(
         &mut self,
         batch: &ShardBatch,
         rejected: &[usize],
@@ -56,9 +56,9 @@ impl RejectedSeriesLog {
     }
 }
 
-/// Sets the start timestamp to `ADMITTED_LATE` for those samples of the series at `positions` that
-/// have none.
-pub(super) fn mark_admitted_late(batch: &mut ShardBatch, positions: &[usize]) {
+/// Marks the series at `positions` as previously rejected by a limit: their samples without a start
+/// timestamp get the sentinel `ADMITTED_LATE`.
+pub(super) fn mark_previously_rejected_series(batch: &mut ShardBatch, positions: &[usize]) {
     batch.starts.resize(batch.samples.len(), 0);
     batch.histogram_starts.resize(batch.histograms.len(), 0);
     for position in positions {

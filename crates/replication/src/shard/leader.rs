@@ -50,7 +50,7 @@ pub(crate) async fn transfer_leadership(
         let reason = format!("the replica of shard {shard} on node {name} is behind or unreachable");
         return Err(LeaderError::Failed(Failure::unavailable(reason, RETRY_AFTER)));
     }
-    if let Some(status) = local.request_status(to).await {
+    if let Some(status) = local.request_node_status(to).await {
         if status.is_disk_full() {
             return Ok(Response::Rejected(format!("the disk of node {name} is full")));
         }
@@ -67,7 +67,8 @@ pub(crate) async fn transfer_leadership(
         .map_err(LeaderError::Failed)
 }
 
-/// Commits a fence, which gives buckets of scrape targets a new owner, in all shards.
+/// Commits a fence in all shards: a log entry that rejects further scrapes by the former owner of
+/// some buckets (groups) of scrape targets.
 ///
 /// Writes nothing while a member's version does not support fences, because its replicas would stop
 /// at such an entry. Until then, a scraper that was frozen may store samples after another node has
@@ -77,7 +78,7 @@ pub(crate) async fn fence_all_shards(local: &LocalShards, fence: &Fence) -> Resu
         return Ok(());
     }
     let requests = local.context.shard_map.load().all_shards().into_iter().map(|shard| async move {
-        execute_on_leader(local, shard, &Request::Fence { shard, fence: fence.clone() }).await
+        route_request_to_shard_leader(local, shard, &Request::Fence { shard, fence: fence.clone() }).await
     });
     join_all(requests.collect::<Vec<_>>()).await.into_iter().collect()
 }
@@ -101,27 +102,33 @@ async fn propose_as_leader(
 }
 
 /// Executes a request that only the leader of a shard can handle.
-pub(crate) async fn handle_leader_request(
+pub(crate) async fn execute_shard_request_as_leader(
     local: &LocalShards,
     request: &Request,
 ) -> Result<Response, Failure> {
     let result = match request {
         Request::TransferLeader { shard, to } => transfer_leadership(local, *shard, *to).await,
         Request::Delete { shard, deletion: Deletion { tenant, selectors, range } } => {
-            propose_as_leader(local, *shard, |shard, now| shard.plan_delete(tenant, selectors, *range, now))
-                .await
+            propose_as_leader(local, *shard, |shard, now| {
+                shard.build_delete_samples_entry(tenant, selectors, *range, now)
+            })
+            .await
         }
         Request::BeginReplacement { shard, replacement: Replacement { id, tenant, series, range } } => {
             propose_as_leader(local, *shard, |shard, now| {
-                shard.plan_begin_replacement(*id, tenant, series, *range, now)
+                shard.build_sample_replacement_begin_entry(*id, tenant, series, *range, now)
             })
             .await
         }
         Request::EndReplacement { shard, id } => {
-            propose_as_leader(local, *shard, |shard, now| Ok(shard.plan_end_replacement(*id, now))).await
+            propose_as_leader(local, *shard, |shard, now| {
+                Ok(shard.build_sample_replacement_end_entry(*id, now))
+            })
+            .await
         }
         Request::Fence { shard, fence } => {
-            propose_as_leader(local, *shard, |shard, now| Ok(shard.plan_fence(fence, now))).await
+            propose_as_leader(local, *shard, |shard, now| Ok(shard.build_scrape_fence_entry(fence, now)))
+                .await
         }
         _ => return Err(Failure::internal("unexpected request type for a shard leader")),
     };
@@ -135,7 +142,7 @@ pub(crate) async fn handle_leader_request(
 
 /// Executes `request` on the shard's leader, local or remote. After an error, the request may still
 /// take effect.
-pub(crate) async fn execute_on_leader(
+pub(crate) async fn route_request_to_shard_leader(
     local: &LocalShards,
     shard: ShardId,
     request: &Request,
@@ -148,7 +155,7 @@ pub(crate) async fn execute_on_leader(
     let timeout = context.config.leader_wait * 2;
     let result = local.retry_on_leader(shard, timeout, |node, remaining| async move {
         let response = if node == context.node {
-            handle_leader_request(local, request).await
+            execute_shard_request_as_leader(local, request).await
         } else {
             context.send_request(node, request, remaining.min(LEADER_REQUEST_TIMEOUT)).await
         };

@@ -155,14 +155,14 @@ impl LocalShards {
         }))
     }
 
-    pub(crate) fn set_state(&self, shard: ShardId, state: ShardState) {
+    pub(crate) fn set_shard_state(&self, shard: ShardId, state: ShardState) {
         self.shards.write().insert(shard, state);
-        self.notify_state_change();
+        self.notify_group_state_change();
     }
 
     /// Updates the metric of ready groups and notifies the tasks that wait for a group's state to
     /// change.
-    pub(crate) fn notify_state_change(&self) {
+    pub(crate) fn notify_group_state_change(&self) {
         let progress = self.startup_progress();
         self.context.metrics.ready_groups.set(i64::try_from(progress.ready).unwrap_or(i64::MAX));
         self.changed.send_modify(|n| *n += 1);
@@ -272,6 +272,9 @@ impl LocalShards {
     pub(crate) fn flush_all_shards(&self) -> Result<(), Failure> {
         let shards: Vec<Arc<Shard>> =
             self.ready_shards().into_iter().map(|(_, h)| Arc::clone(&h.shard)).collect();
-        self.context.store.flush(&shards).map_err(|error| self.context.prefer_storage_failure(error.into()))
+        self.context
+            .store
+            .flush(&shards)
+            .map_err(|error| self.context.replace_with_fatal_storage_error(error.into()))
     }
 }

@@ -33,13 +33,13 @@ struct NodeReport {
 }
 
 impl NodeReport {
-    fn replica_view(&self, replica: ReplicaId) -> ReplicaView {
+    fn reported_replica_status(&self, replica: ReplicaId) -> ReplicaView {
         self.status.replicas.get(&replica.0).copied().unwrap_or_default()
     }
 }
 
-/// Builds the layout from the meta state alone, without sizes.
-pub(crate) fn layout_from_meta(cluster: &Cluster) -> Layout {
+/// Builds the layout of replicas on nodes from the meta group's state alone, without shard sizes.
+pub(crate) fn replica_layout_from_cluster_state(cluster: &Cluster) -> Layout {
     let nodes = cluster.storage_members().map(|(node, member)| {
         let capacity = match () {
             () if cluster.lost.contains(&node) => NodeCapacity::Lost,
@@ -74,8 +74,9 @@ pub(crate) fn layout_from_meta(cluster: &Cluster) -> Layout {
     layout
 }
 
-/// Builds the layout with the health and sizes that the reachable nodes currently report.
-pub(crate) async fn collect_layout(local: &LocalShards, cluster: &Cluster) -> (Layout, Loads) {
+/// Builds the layout of replicas on nodes, with the health and shard sizes that the reachable nodes
+/// currently report.
+pub(crate) async fn collect_replica_layout(local: &LocalShards, cluster: &Cluster) -> (Layout, Loads) {
     // Query only reachable nodes: timeouts would slow down reconciliation for as long as a shard
     // waits for a new replica.
     let mut reachable = local.context.reachable_members();
@@ -84,7 +85,7 @@ pub(crate) async fn collect_layout(local: &LocalShards, cluster: &Cluster) -> (L
     let requests: Vec<_> = nodes.map(|node| request_node_report(local, node)).collect();
     let reports: BTreeMap<NodeId, NodeReport> = join_all(requests).await.into_iter().flatten().collect();
 
-    let mut layout = layout_from_meta(cluster);
+    let mut layout = replica_layout_from_cluster_state(cluster);
     for (node, (_, capacity)) in &mut layout.nodes {
         if *capacity == NodeCapacity::Open
             && reports.get(node).is_none_or(|report| report.status.is_disk_full())
@@ -98,7 +99,7 @@ pub(crate) async fn collect_layout(local: &LocalShards, cluster: &Cluster) -> (L
         replicas.is_leaderless = true;
         for (replica, placed) in &cluster.replicas[shard] {
             let Some(report) = reports.get(&placed.node) else { continue };
-            let view = report.replica_view(*replica);
+            let view = report.reported_replica_status(*replica);
             replicas.is_leaderless &= !view.is_leader;
 
             // Use only the sizes of ready voters, because a replica that is still catching up
@@ -112,14 +113,16 @@ pub(crate) async fn collect_layout(local: &LocalShards, cluster: &Cluster) -> (L
     layout.set_shard_weights(&loads);
 
     let nodes = reports.iter().filter_map(|(node, report)| {
-        Some((*node, node_space(&local.context, cluster, *node, report, &loads)?))
+        Some((*node, compute_node_disk_space(&local.context, cluster, *node, report, &loads)?))
     });
     let shards = loads.iter().map(|(shard, (bytes, _))| (*shard, *bytes));
     let mut space = Space { nodes: nodes.collect(), shards: shards.collect() };
     // While the size limit is suspended, a full node does not mean that the cluster's retention is
     // bounded by size.
-    if retention_record::load_record(&local.context).is_none_or(|(_, state)| !state.is_limit_suspended) {
-        space.reduce_headroom_to_fullest_node();
+    if retention_record::load_retention_record(&local.context)
+        .is_none_or(|(_, state)| !state.is_limit_suspended)
+    {
+        space.cap_headroom_at_that_of_fullest_node();
     }
     layout.space = Some(space);
 
@@ -148,14 +151,14 @@ async fn request_node_report(local: &LocalShards, node: NodeId) -> Option<(NodeI
         }
     };
 
-    let (status, loads) = join(local.request_status(node), loads).await;
+    let (status, loads) = join(local.request_node_status(node), loads).await;
     let loads = loads.into_iter().map(|(shard, bytes, series)| (shard, (bytes, series))).collect();
     Some((node, NodeReport { status: status?, loads }))
 }
 
 /// Returns the used and available space of a node, or `None` if the size of its disk or of one of
 /// its replicas is unknown.
-fn node_space(
+fn compute_node_disk_space(
     context: &Context,
     cluster: &Cluster,
     node: NodeId,
@@ -169,7 +172,8 @@ fn node_space(
     for (shard, replica, _) in cluster.replicas_on(node) {
         // A shard without a quorum has no ready replica and does not grow, so the size of this
         // node's voting replica is valid too.
-        let local_load = report.loads.get(&shard).filter(|_| report.replica_view(replica).is_voter);
+        let local_load =
+            report.loads.get(&shard).filter(|_| report.reported_replica_status(replica).is_voter);
         used += loads.get(&shard).max(local_load)?.0;
     }
 
@@ -184,7 +188,7 @@ fn node_space(
 /// Returns the size limit in bytes of a node with the given `disk`. While a change of the limit is
 /// pending, the lower of the old and new values applies.
 pub(crate) fn size_limit(context: &Context, cluster: &Cluster, disk: DiskSpace) -> Option<u64> {
-    let in_force = retention_record::load_record(context).map(|(_, state)| state.limit.value);
+    let in_force = retention_record::load_retention_record(context).map(|(_, state)| state.limit.value);
     let limits = in_force.into_iter().chain([cluster.settings.size_limit()]);
 
     limits.filter_map(|limit| limit.to_bytes(disk.total)).min()
@@ -204,7 +208,7 @@ pub(crate) fn disk_space(context: &Context) -> Option<DiskSpace> {
 /// Returns the shard id, the bytes on disk and the number of series in memory of each local
 /// replica.
 pub(crate) async fn measure_local_replicas(context: &Context) -> Vec<(ShardId, u64, u64)> {
-    let shards = context.running_shards().into_iter().filter_map(|(id, group)| match group.apply_target() {
+    let shards = context.running_shards().into_iter().filter_map(|(id, group)| match group.state_machine() {
         Target::Shard(shard) => Some((id, std::sync::Arc::clone(shard))),
         Target::Meta(_) => None,
     });

@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::meta::Cluster;
 use crate::raft::command::Command;
 use crate::shard::LocalShards;
-use crate::shard::placement::layout_from_meta;
+use crate::shard::placement::replica_layout_from_cluster_state;
 
 /// The meta table key under which the meta group's leader lists the shards that wait for disk
 /// space, so that every node can report them.
@@ -27,7 +27,7 @@ const REJECTION_LIFETIME: Duration = Duration::from_secs(15);
 pub(crate) struct RejectedReplacement(Mutex<(Vec<ShardId>, Duration)>);
 
 impl RejectedReplacement {
-    pub(crate) fn record_rejection(&self, context: &Context, shards: Vec<ShardId>) {
+    pub(crate) fn record_rejected_node_replacement(&self, context: &Context, shards: Vec<ShardId>) {
         *self.0.lock() = (shards, context.clock.monotonic_time());
     }
 
@@ -46,15 +46,18 @@ pub(crate) fn format_shard_list(shards: &[ShardId]) -> String {
     shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn read_waiting_shards(context: &Context) -> Result<String, Failure> {
+fn read_shards_waiting_for_space(context: &Context) -> Result<String, Failure> {
     let stored = context.store.meta_table().get(WAITING_KEY)?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&stored).into_owned())
 }
 
 /// Stores the list of shards that wait for disk space in the meta state, if the list has changed.
-pub(crate) async fn publish_waiting_shards(context: &Context, shards: &[ShardId]) -> Result<(), Failure> {
+pub(crate) async fn publish_shards_waiting_for_space(
+    context: &Context,
+    shards: &[ShardId],
+) -> Result<(), Failure> {
     let shards = format_shard_list(shards);
-    if shards == read_waiting_shards(context)? {
+    if shards == read_shards_waiting_for_space(context)? {
         return Ok(());
     }
 
@@ -66,14 +69,14 @@ pub(crate) async fn publish_waiting_shards(context: &Context, shards: &[ShardId]
         tracing::warn!(%shards, "shards are waiting for space for a new replica");
         MetaWrite::Put { key, value: shards.into_bytes() }
     };
-    context.commit_command(&Command { conditions: Vec::new(), writes: vec![write] }).await.map(|_| ())
+    context.commit_meta_command(&Command { conditions: Vec::new(), writes: vec![write] }).await.map(|_| ())
 }
 
 /// Returns the messages about placement problems for the cluster status.
 pub(crate) fn placement_warnings(local: &LocalShards, cluster: &Cluster) -> Vec<String> {
     let context = &local.context;
     let mut notes = Vec::new();
-    match read_waiting_shards(context) {
+    match read_shards_waiting_for_space(context) {
         Ok(shards) if shards.is_empty() => {}
         Ok(shards) => notes.push(format!(
             "shards {shards} are {WAITING_FOR_SPACE}: no node in the zone that needs a new replica reports enough room on its \
@@ -90,7 +93,7 @@ pub(crate) fn placement_warnings(local: &LocalShards, cluster: &Cluster) -> Vec<
         ));
     }
 
-    let exposed = layout_from_meta(cluster).shards_with_quorum_in_one_zone();
+    let exposed = replica_layout_from_cluster_state(cluster).shards_with_quorum_in_one_zone();
     if !exposed.is_empty() {
         notes.push(format!(
             "shards {} have their quorum in one zone and become unavailable if it fails; rebalancing corrects this once \
@@ -105,13 +108,13 @@ pub(crate) fn placement_warnings(local: &LocalShards, cluster: &Cluster) -> Vec<
 pub(super) fn update_placement_metrics(local: &LocalShards, cluster: &Cluster) {
     let context = &local.context;
     let metrics = &context.metrics;
-    let layout = layout_from_meta(cluster);
+    let layout = replica_layout_from_cluster_state(cluster);
     metrics.zones.set(layout.zone_count() as i64);
     metrics.quorum_in_one_zone.set(layout.shards_with_quorum_in_one_zone().len() as i64);
 
     // If the list of waiting shards cannot be read, the gauge keeps its last value. The cluster
     // status reports the error.
-    if let Ok(shards) = read_waiting_shards(context) {
+    if let Ok(shards) = read_shards_waiting_for_space(context) {
         let rejected = local.rejected_replacement.recently_rejected_shards(context).len();
         metrics.waiting_for_space.set(shards.split_terminator(',').count().max(rejected) as i64);
     }

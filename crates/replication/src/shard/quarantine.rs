@@ -23,11 +23,11 @@ use storage::{IncomingState, Shard, Subject};
 
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::data_dir::write_synced;
+use crate::data_dir::replace_file_durably;
 use crate::raft::group::Group;
 use crate::raft::install;
 use crate::raft::target::Target;
-use crate::shard::start::{serve_when_caught_up, start_replica};
+use crate::shard::start::{serve_replica_when_caught_up, start_replica};
 use crate::shard::{LocalShards, ShardState, catch_up, state_comparison};
 
 /// The delay between two attempts to rebuild a quarantined replica.
@@ -37,7 +37,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a leadership transfer may take.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum number of diverged states that are saved for inspection. The newest ones are kept.
+/// The maximum number of saved copies of diverged replicas' data, which are kept for inspection.
+/// The oldest are deleted first.
 const MAX_SAVED_STATES: usize = 3;
 
 /// The persistent record of why a replica is in quarantine.
@@ -55,8 +56,8 @@ pub(crate) struct QuarantineRecord {
     pub(crate) healthy: Vec<u64>,
     /// The time at which the divergence was detected, in Unix milliseconds.
     pub(crate) detected_ms: i64,
-    /// Whether a snapshot has replaced the replica's state since, so that only the comparison with
-    /// the quorum remains.
+    /// Whether the quarantined replica's state has been replaced by a peer's snapshot, so that it
+    /// only remains to compare its state hash with the quorum's.
     pub(crate) is_fetched: bool,
 }
 
@@ -151,24 +152,29 @@ impl Quarantine {
         self.records.lock().values().any(|record| record.shard == shard)
     }
 
-    /// Removes the record of a replica that has left this node and therefore needs no rebuild.
-    pub(crate) fn remove_record(&self, replica: u64) -> std::io::Result<()> {
+    /// Removes the quarantine record of a replica that has left this node and therefore needs no
+    /// rebuild.
+    pub(crate) fn remove_quarantine_record(&self, replica: u64) -> std::io::Result<()> {
         if self.records.lock().remove(&replica).is_none() {
             return Ok(());
         }
-        match std::fs::remove_file(self.record_path(replica)) {
+        match std::fs::remove_file(self.quarantine_record_path(replica)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
-    fn record_path(&self, replica: u64) -> PathBuf {
+    fn quarantine_record_path(&self, replica: u64) -> PathBuf {
         self.dir.join(format!("note-{replica:016x}"))
     }
 
-    fn write_record(&self, record: &QuarantineRecord) -> std::io::Result<()> {
+    fn write_quarantine_record(&self, record: &QuarantineRecord) -> std::io::Result<()> {
         std::fs::create_dir_all(&self.dir)?;
-        write_synced(&self.dir, &self.record_path(record.replica), record.encode().as_bytes())
+        replace_file_durably(
+            &self.dir,
+            &self.quarantine_record_path(record.replica),
+            record.encode().as_bytes(),
+        )
     }
 
     /// Returns the directory for the saved state of a diverged replica. The names sort by detection
@@ -186,7 +192,7 @@ impl Quarantine {
             record.is_fetched = fetched;
             record.clone()
         });
-        record.map_or(Ok(()), |record| self.write_record(&record))
+        record.map_or(Ok(()), |record| self.write_quarantine_record(&record))
     }
 }
 
@@ -217,15 +223,19 @@ pub(crate) async fn quarantine_replica(
     }
 
     // From now on all reads from the replica fail, including those of running queries.
-    shard.block_reads(Some(reason.clone()));
+    shard.set_read_rejection_reason(Some(reason.clone()));
     local.context.metrics.quarantines.inc();
     state_comparison::update_divergence_metrics(local);
     tracing::error!(shard = id.0, replica, index = record.index, %reason, "quarantining a replica");
 
     let task_record = record.clone();
     let task_local = Arc::clone(local);
-    let written =
-        local.context.raft.pool.run_blocking(move || task_local.quarantine.write_record(&task_record)).await;
+    let written = local
+        .context
+        .raft
+        .pool
+        .run_blocking(move || task_local.quarantine.write_quarantine_record(&task_record))
+        .await;
     if let Err(error) = written.and_then(|done| done.map_err(|e| Failure::internal(e.to_string()))) {
         // Without a record on disk, the quarantine still lasts until the next restart; after that,
         // the divergence is detected again.
@@ -240,7 +250,7 @@ pub(crate) async fn quarantine_replica(
         tracing::warn!(shard = id.0, error = %failure, "failed to transfer the leadership of a quarantined replica");
     }
 
-    local.set_state(id, ShardState::Failed(reason));
+    local.set_shard_state(id, ShardState::Failed(reason));
     let local = Arc::clone(local);
     local
         .context
@@ -275,7 +285,7 @@ async fn try_rebuild_replica(
     attempt: usize,
 ) -> Result<(), ReplicationError> {
     let name = format!("shard {id}");
-    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error(&name, reason);
+    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(&name, reason);
     let record = local.quarantine.records.lock().get(&replica.0).cloned();
     let Some(record) = record else { return Ok(()) };
 
@@ -286,23 +296,23 @@ async fn try_rebuild_replica(
         // restart it.
         None => start_replica(local, id, replica, None).await?.0,
     };
-    let Target::Shard(shard) = group.apply_target().clone() else { return Ok(()) };
+    let Target::Shard(shard) = group.state_machine().clone() else { return Ok(()) };
 
     let group = if record.is_fetched {
         group
     } else {
         save_diverged_state(local, &shard, &record).await;
-        let others = state_comparison::other_members(&group);
+        let others = state_comparison::other_raft_group_members(&group);
         let from = pick_snapshot_source(&group, &others, &record, attempt)
             .ok_or_else(|| to_group_error(&"no healthy replica is known"))?;
         replace_state_from_peer(local, id, &group, from).await?
     };
-    if !catch_up_and_verify(&local.context, &group).await? {
-        persist_fetched_flag(local, replica, false).await?;
+    if !catch_up_and_compare_with_quorum(&local.context, &group).await? {
+        persist_snapshot_fetched_flag(local, replica, false).await?;
         return Err(to_group_error(&"the fetched state also differs from the quorum's"));
     }
 
-    let path = local.quarantine.record_path(replica.0);
+    let path = local.quarantine.quarantine_record_path(replica.0);
     let dir = local.quarantine.dir.clone();
     let removed = local.context.raft.pool.run_blocking(move || match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
@@ -312,10 +322,10 @@ async fn try_rebuild_replica(
 
     local.quarantine.records.lock().remove(&replica.0);
     state_comparison::update_divergence_metrics(local);
-    shard.block_reads(None);
+    shard.set_read_rejection_reason(None);
     group.raft().runtime_config().elect(true);
     tracing::info!(shard = id.0, "a replica matches the quorum again and leaves quarantine");
-    serve_when_caught_up(local, id, group, shard).await
+    serve_replica_when_caught_up(local, id, group, shard).await
 }
 
 /// Fetches a snapshot from the node `from` and restarts the replica on it.
@@ -325,9 +335,10 @@ async fn replace_state_from_peer(
     group: &Arc<Group>,
     from: NodeId,
 ) -> Result<Arc<Group>, ReplicationError> {
-    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error(&group.name, reason);
+    let to_group_error =
+        |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(&group.name, reason);
     let group_id = group.id;
-    let dir = local.context.data_dir.incoming_dir(group.id.0);
+    let dir = local.context.data_dir.incoming_snapshot_dir(group.id.0);
     let replica = ReplicaId(group_id.0);
 
     let _transfer_guard = group.catch_up_lock().lock().await;
@@ -348,15 +359,15 @@ async fn replace_state_from_peer(
         .run_blocking(move || purge_log_to_snapshot(&log, group_id, snapshot_log_id))
         .await;
 
-    // Restart the replica even if the purge failed. The start installs the fetched snapshot first,
-    // if the log was purged up to it.
+    // Restart the replica even if purging its Raft log failed. If the log was purged up to the
+    // fetched snapshot, the replica installs that snapshot when it starts.
     let (group, _) = start_replica(local, id, replica, None).await?;
     purged.map_err(|error| to_group_error(&error))??;
-    persist_fetched_flag(local, replica, true).await?;
+    persist_snapshot_fetched_flag(local, replica, true).await?;
     Ok(group)
 }
 
-async fn persist_fetched_flag(
+async fn persist_snapshot_fetched_flag(
     local: &Arc<LocalShards>,
     replica: ReplicaId,
     fetched: bool,
@@ -368,17 +379,22 @@ async fn persist_fetched_flag(
         .pool
         .run_blocking(move || task_local.quarantine.set_snapshot_fetched(replica.0, fetched))
         .await;
-    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error("quarantine", reason);
+    let to_group_error =
+        |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error("quarantine", reason);
     written.map_err(|error| to_group_error(&error))?.map_err(|error| to_group_error(&error))
 }
 
-async fn catch_up_and_verify(context: &Context, group: &Group) -> Result<bool, ReplicationError> {
-    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error(&group.name, reason);
+async fn catch_up_and_compare_with_quorum(
+    context: &Context,
+    group: &Group,
+) -> Result<bool, ReplicationError> {
+    let to_group_error =
+        |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(&group.name, reason);
     let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, group.wait_caught_up()).await;
     caught_up
         .map_err(|_| to_group_error(&"it does not catch up"))?
         .map_err(|error| to_group_error(&error))?;
-    state_comparison::matches_quorum(context, group).await.map_err(|error| to_group_error(&error))
+    state_comparison::is_replica_equal_to_quorum(context, group).await.map_err(|error| to_group_error(&error))
 }
 
 /// Picks the node to fetch a snapshot from. Successive attempts cycle through the healthy replicas,
@@ -404,7 +420,7 @@ fn purge_log_to_snapshot(
     snapshot_log_id: LogId,
 ) -> Result<(), ReplicationError> {
     if log.group_state(group)?.purged.is_some_and(|purged| purged.index > snapshot_log_id.index) {
-        return Err(ReplicationError::group_error("the log", "it begins after the fetched state"));
+        return Err(ReplicationError::raft_group_error("the log", "it begins after the fetched state"));
     }
     install::purge_log_for_snapshot(log, group, snapshot_log_id)
 }
@@ -423,12 +439,12 @@ async fn save_diverged_state(local: &Arc<LocalShards>, shard: &Arc<Shard>, recor
             return Ok(());
         }
 
-        incoming.restart_transfer()?;
+        incoming.restart_snapshot_transfer()?;
 task_local.context.store.stage_local_day_files(record.shard, &mut incoming);
 let mut failure = task_local.context.disk_guard.check_writable().err();
         let exported = failure.is_none().then(|| {
-            shard.export_snapshot(&incoming.staged_hashes().into_iter().collect(), &mut |piece| {
-                let staged = task_local.context.disk_guard.check_writable().and_then(|()| Ok(incoming.receive_piece(&piece)?));
+            shard.export_snapshot(&incoming.hashes_of_received_snapshot_data().into_iter().collect(), &mut |piece| {
+                let staged = task_local.context.disk_guard.check_writable().and_then(|()| Ok(incoming.receive_snapshot_piece(&piece)?));
                 failure = staged.err();
                 failure.is_none()
             })
@@ -476,7 +492,7 @@ mod tests {
             is_fetched: false,
         };
         let quarantine = Quarantine::open(dir.clone()).unwrap();
-        quarantine.write_record(&record).unwrap();
+        quarantine.write_quarantine_record(&record).unwrap();
 
         let reopened = Quarantine::open(dir.clone()).unwrap();
         assert_eq!(reopened.records.lock().values().collect::<Vec<_>>(), [&record]);
@@ -489,7 +505,7 @@ mod tests {
         reopened.set_snapshot_fetched(9, true).unwrap();
         assert!(Quarantine::open(dir.clone()).unwrap().records.lock()[&9].is_fetched);
 
-        std::fs::write(quarantine.record_path(9), "3 9").unwrap();
+        std::fs::write(quarantine.quarantine_record_path(9), "3 9").unwrap();
         assert!(Quarantine::open(dir).unwrap_err().to_string().contains("is corrupt"));
     }
 }

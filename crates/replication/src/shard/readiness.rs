@@ -33,7 +33,7 @@ impl LaggingReplicas {
     }
 
     /// Returns a group that has been behind for at least [`MAX_LAG_DURATION`].
-    fn find_lagging_too_long(&self, now: Duration) -> Option<u64> {
+    fn find_group_lagging_too_long(&self, now: Duration) -> Option<u64> {
         let since = self.0.lock();
         since
             .iter()
@@ -77,7 +77,7 @@ pub(crate) fn unready_reason(local: &LocalShards) -> Option<String> {
         return Some(reason);
     }
 
-    let group = local.lagging.find_lagging_too_long(context.clock.monotonic_time())?;
+    let group = local.lagging.find_group_lagging_too_long(context.clock.monotonic_time())?;
     let name =
         context.groups.read().get(&group).map_or_else(|| group.to_string(), |group| group.name.clone());
     Some(format!("the local replica of {name} is behind its leader"))
@@ -95,15 +95,15 @@ mod tests {
         lagging.set_lagging_groups(second(1), [7, 8].into_iter());
         lagging.set_lagging_groups(second(5), [7].into_iter());
         lagging.set_lagging_groups(second(6), [7, 8].into_iter());
-        assert_eq!(lagging.find_lagging_too_long(second(10)), None);
-        assert_eq!(lagging.find_lagging_too_long(second(11)), Some(7));
+        assert_eq!(lagging.find_group_lagging_too_long(second(10)), None);
+        assert_eq!(lagging.find_group_lagging_too_long(second(11)), Some(7));
 
         lagging.set_lagging_groups(second(12), [8].into_iter());
         assert_eq!(
-            lagging.find_lagging_too_long(second(12)),
+            lagging.find_group_lagging_too_long(second(12)),
             None,
             "7 has caught up, the lag of 8 was interrupted"
         );
-        assert_eq!(lagging.find_lagging_too_long(second(16)), Some(8));
+        assert_eq!(lagging.find_group_lagging_too_long(second(16)), Some(8));
     }
 }

@@ -31,8 +31,8 @@ use crate::shard::write::ShardHandle;
 /// The maximum size of a batch in a log entry, which it shares with other batches. Larger batches
 /// are committed in pieces.
 const MAX_BATCH_BYTES: usize = MAX_ENTRY_BYTES / 2;
-/// The smaller piece size, in bytes, with which a batch is retried after its log entry was too
-/// large. An entry can be three times as large as estimated.
+/// The smaller size, in bytes, into which a write batch is split for a retry after its Raft log
+/// entry was too large. An entry can be three times as large as estimated.
 const MAX_SMALL_BATCH_BYTES: usize = MAX_ENTRY_BYTES / 6;
 /// The delay between two attempts to route a request while the shard's leader is unknown.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -66,11 +66,11 @@ pub(crate) struct Router {
 impl Router {
     /// Caches `leader` as the shard's leader, as if a response had named it.
     #[cfg(test)]
-    pub(crate) fn inject_leader(&self, shard: ShardId, leader: NodeId) {
-        self.update_leader(shard, Some(leader));
+    pub(crate) fn set_cached_leader_for_test(&self, shard: ShardId, leader: NodeId) {
+        self.update_cached_leader(shard, Some(leader));
     }
 
-    fn update_leader(&self, shard: ShardId, leader: Option<NodeId>) {
+    fn update_cached_leader(&self, shard: ShardId, leader: Option<NodeId>) {
         let mut leaders = self.leaders.lock();
         match leader {
             Some(leader) => {
@@ -100,32 +100,34 @@ impl LocalShards {
         shard: ShardId,
         batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
-        match self.route_write_in_pieces(shard, Arc::clone(&batch), MAX_BATCH_BYTES).await {
+        match self.split_and_route_write_batch(shard, Arc::clone(&batch), MAX_BATCH_BYTES).await {
             Err(ShardWriteError::Failed(failure)) if failure.code == Code::TooMany => {
-                self.route_write_in_pieces(shard, batch, MAX_SMALL_BATCH_BYTES).await
+                self.split_and_route_write_batch(shard, batch, MAX_SMALL_BATCH_BYTES).await
             }
             result => result,
         }
     }
 
-    async fn route_write_in_pieces(
+    async fn split_and_route_write_batch(
         self: &Arc<Self>,
         shard: ShardId,
         batch: Arc<ShardBatch>,
         max_bytes: usize,
     ) -> Result<ShardReport, ShardWriteError> {
-        let Some(mut pieces) = BatchPieces::split_if_too_large(&batch, max_bytes) else {
-            return self.route_write_piece(shard, batch).await;
+        let Some(mut pieces) = BatchPieces::split_batch_if_too_large(&batch, max_bytes) else {
+            return self.route_batch_to_shard_leader(shard, batch).await;
         };
         while let Some(piece) = pieces.next() {
-            let report =
-                self.route_write_piece(shard, piece).await.map_err(|error| pieces.to_batch_error(error))?;
-            pieces.merge_report(report);
+            let report = self
+                .route_batch_to_shard_leader(shard, piece)
+                .await
+                .map_err(|error| pieces.to_whole_batch_write_error(error))?;
+            pieces.merge_sub_batch_write_report(report);
         }
-        Ok(pieces.into_report())
+        Ok(pieces.into_write_report())
     }
 
-    async fn route_write_piece(
+    async fn route_batch_to_shard_leader(
         self: &Arc<Self>,
         shard: ShardId,
         batch: Arc<ShardBatch>,
@@ -172,14 +174,14 @@ impl LocalShards {
 
         if self.context.disk_guard.is_full()
             && let Some((_, leader)) =
-                self.context.local_shard_group(shard).and_then(|group| group.known_leader())
+                self.context.local_raft_group_of_shard(shard).and_then(|group| group.known_leader())
             && leader != self.context.node
         {
             return Err(ShardWriteError::NotLeader { leader: Some(leader) });
         }
         self.context.disk_guard.check_writable().map_err(ShardWriteError::Failed)?;
 
-        self.check_replica_healthy(shard).map_err(ShardWriteError::from)?;
+        self.ensure_local_replica_is_healthy(shard).map_err(ShardWriteError::from)?;
         let epoch = self.context.shard_map.load().epoch();
         if batch.epoch != epoch && epoch != Epoch(0) {
             return Err(ShardWriteError::WrongOwner { epoch });
@@ -200,7 +202,7 @@ impl LocalShards {
 
     /// Returns the read index of a shard that this node leads.
     pub(crate) async fn read_index_as_leader(&self, shard: ShardId) -> Result<LogIndex, LeaderError> {
-        self.check_replica_healthy(shard)?;
+        self.ensure_local_replica_is_healthy(shard)?;
         let handle = self.wait_for_replica(shard).await.map_err(LeaderError::Failed)?;
         // Just after an election, wait until the leader has applied an entry of its own term.
         handle.group.wait_for_leadership(self.context.config.leader_wait).await?;
@@ -217,7 +219,7 @@ impl LocalShards {
         let requirement = match level {
             ReadLevel::MaxStaleness(age) => {
                 if let Some(handle) = &local_replica
-                    && self.wait_until_fresh(shard, handle, age).await.is_ok()
+                    && self.wait_until_replica_is_fresh(shard, handle, age).await.is_ok()
                 {
                     return Ok(handle.shard.series_reader());
                 }
@@ -226,13 +228,13 @@ impl LocalShards {
             ReadLevel::Linearizable => {
                 if let Some(handle) = &local_replica
                     && handle.group.leads_as_sole_voter()
-                    && self.check_replica_healthy(shard).is_ok()
+                    && self.ensure_local_replica_is_healthy(shard).is_ok()
                 {
                     self.context.metrics.reads.inc();
                     return Ok(handle.shard.series_reader());
                 }
 
-                let index = match self.read_index(shard).await {
+                let index = match self.request_raft_read_index(shard).await {
                     Ok(index) => index,
                     Err(failure) => return self.unavailable_shard_result(failure),
                 };
@@ -253,7 +255,9 @@ impl LocalShards {
                 ReadRequirement::Applied(index) => {
                     handle.group.wait_applied(index, self.context.config.leader_wait).await?
                 }
-                ReadRequirement::MaxStaleness(age) => self.wait_until_fresh(shard, &handle, age).await?,
+                ReadRequirement::MaxStaleness(age) => {
+                    self.wait_until_replica_is_fresh(shard, &handle, age).await?
+                }
             }
             return Ok(handle.shard.series_reader());
         }
@@ -289,7 +293,11 @@ impl LocalShards {
     }
 
     /// Runs a query fragment on `node` and returns the encoded partial result.
-    pub(crate) async fn route_fragment(&self, node: NodeId, fragment: Vec<u8>) -> Result<Vec<u8>, Failure> {
+    pub(crate) async fn run_query_fragment_on_node(
+        &self,
+        node: NodeId,
+        fragment: Vec<u8>,
+    ) -> Result<Vec<u8>, Failure> {
         match self.context.peers.evaluate_fragment(node, fragment.into(), FRAGMENT_TIMEOUT).await {
             Ok(partial) => Ok(partial),
             Err(error) => {
@@ -302,8 +310,8 @@ impl LocalShards {
         }
     }
 
-    /// Returns `failure` as the result of a read whose shard is unavailable. A seeded bug returns
-    /// an empty source instead.
+    /// Returns `failure` as the result of a read whose shard is unavailable. With a bug that tests
+    /// enable deliberately (feature `seeded_bugs`), returns an empty set of series instead.
     #[allow(clippy::unused_self, reason = "`self` is needed to look up the seeded bug")]
     fn unavailable_shard_result(&self, failure: Failure) -> Result<Arc<dyn SeriesSource>, Failure> {
         #[cfg(feature = "seeded_bugs")]
@@ -315,14 +323,17 @@ impl LocalShards {
 
     /// Returns the index that a replica must have applied to include all writes acknowledged so
     /// far.
-    pub(crate) async fn read_index(self: &Arc<Self>, shard: ShardId) -> Result<LogIndex, Failure> {
+    pub(crate) async fn request_raft_read_index(
+        self: &Arc<Self>,
+        shard: ShardId,
+    ) -> Result<LogIndex, Failure> {
         self.retry_on_leader(shard, self.context.config.leader_wait, |node, remaining| {
             let this = Arc::clone(self);
             async move {
                 let index = if node == this.context.node {
                     this.read_index_as_leader(shard).await
                 } else {
-                    this.remote_read_index(node, shard, remaining).await
+                    this.request_remote_read_index(node, shard, remaining).await
                 };
                 match index {
                     Ok(index) => AttemptOutcome::Done(index),
@@ -338,7 +349,7 @@ impl LocalShards {
 
     /// Requests the read index of a shard from `node`, batched with the other reads that wait for
     /// that node.
-    async fn remote_read_index(
+    async fn request_remote_read_index(
         self: &Arc<Self>,
         node: NodeId,
         shard: ShardId,
@@ -353,7 +364,10 @@ impl LocalShards {
         };
         if is_first {
             let this = Arc::clone(self);
-            self.context.raft.data_runtime.spawn(async move { this.serve_waiting_reads(node).await });
+            self.context
+                .raft
+                .data_runtime
+                .spawn(async move { this.send_queued_read_index_requests(node).await });
         }
 
         let timed_out = || LeaderError::Failed(no_leader_error(shard));
@@ -364,7 +378,7 @@ impl LocalShards {
     }
 
     /// Sends read index requests to `node` for all waiting reads, until none is left.
-    async fn serve_waiting_reads(&self, node: NodeId) {
+    async fn send_queued_read_index_requests(&self, node: NodeId) {
         loop {
             let waiting = {
                 let mut reads = self.router.waiting_reads.lock();
@@ -442,7 +456,7 @@ impl LocalShards {
 
             // Without a local replica, this node does not learn of leader changes, so it abandons
             // an unresponsive node sooner.
-            let local_replica = self.context.local_shard_group(shard);
+            let local_replica = self.context.local_raft_group_of_shard(shard);
             let attempt_timeout = if local_replica.is_some() {
                 remaining
             } else {
@@ -458,12 +472,12 @@ impl LocalShards {
 
             match result {
                 AttemptOutcome::Done(value) => {
-                    self.router.update_leader(shard, Some(node));
+                    self.router.update_cached_leader(shard, Some(node));
                     return Ok(value);
                 }
                 AttemptOutcome::Retry(leader, error) => {
                     failure = error;
-                    self.router.update_leader(shard, leader.filter(|leader| *leader != node));
+                    self.router.update_cached_leader(shard, leader.filter(|leader| *leader != node));
                     // Follow a redirect immediately, unless the two nodes redirect to each other.
                     redirect = leader.filter(|leader| *leader != node && previous_node != Some(*leader));
                     previous_node = Some(node);
@@ -499,7 +513,7 @@ impl LocalShards {
     /// Returns the node that most likely leads the shard. Later rounds cycle through the nodes of
     /// its replicas.
     fn probable_leader(&self, shard: ShardId, round: usize) -> Option<NodeId> {
-        let local_replica = self.context.local_shard_group(shard);
+        let local_replica = self.context.local_raft_group_of_shard(shard);
         if let Some((_, leader)) = local_replica.as_ref().and_then(|group| group.known_leader()) {
             // An unreachable leader is still reported until a new one is elected, so every fourth
             // round tries another node.
@@ -540,7 +554,7 @@ impl LocalShards {
 
     /// Fails with `NotLeader` if the local replica of the shard is quarantined, has stopped or has
     /// left this node. Another replica then leads, or soon will.
-    fn check_replica_healthy(&self, shard: ShardId) -> Result<(), LeaderError> {
+    fn ensure_local_replica_is_healthy(&self, shard: ShardId) -> Result<(), LeaderError> {
         if self.context.cluster.load().is_some() && !self.shards.read().contains_key(&shard) {
             return Err(LeaderError::NotLeader(None));
         }
@@ -549,7 +563,7 @@ impl LocalShards {
         }
         let leader = self
             .context
-            .local_shard_group(shard)
+            .local_raft_group_of_shard(shard)
             .and_then(|group| group.known_leader())
             .map(|(_, node)| node);
         Err(LeaderError::NotLeader(leader.filter(|node| *node != self.context.node)))
@@ -558,7 +572,7 @@ impl LocalShards {
     /// Succeeds once the local replica includes all writes that were acknowledged `age` ago. That
     /// is the case if it leads, or if it heard from its leader within `age` and has applied the
     /// commit index of that contact.
-    pub(crate) async fn wait_until_fresh(
+    pub(crate) async fn wait_until_replica_is_fresh(
         &self,
         shard: ShardId,
         handle: &ShardHandle,

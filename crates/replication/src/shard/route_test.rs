@@ -13,7 +13,10 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
 use crate::config::PeerSecret;
-use crate::node_test::{expected_samples, read_shard_samples, run_async_test, test_batch, test_config};
+use crate::node_test::{
+    build_test_write_batch, expected_samples, read_shard_samples, replication_config_for_tests,
+    run_async_test,
+};
 use crate::{Peering, Replication, ReplicationConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,12 +50,14 @@ async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool)
 
 /// Reads the whole shard linearizably through `node`.
 async fn read_through_node(node: &Replication) -> Vec<(usize, i64)> {
-    read_source_blocking(node.snapshot(SHARD, ReadLevel::Linearizable).await.unwrap()).await
+    read_samples_on_blocking_thread(node.snapshot(SHARD, ReadLevel::Linearizable).await.unwrap()).await
 }
 
 /// Reads `source` on a blocking thread, because a remote replica blocks the thread that reads it.
-async fn read_source_blocking(source: Arc<dyn SeriesSource>) -> Vec<(usize, i64)> {
-    tokio::task::spawn_blocking(move || crate::node_test::read_source_samples(source.as_ref())).await.unwrap()
+async fn read_samples_on_blocking_thread(source: Arc<dyn SeriesSource>) -> Vec<(usize, i64)> {
+    tokio::task::spawn_blocking(move || crate::node_test::read_and_verify_snapshot_samples(source.as_ref()))
+        .await
+        .unwrap()
 }
 
 fn select_test_metric_request() -> SelectRequest {
@@ -67,7 +72,7 @@ fn select_test_metric_request() -> SelectRequest {
 /// Starts one node with all replicas and one with none. Returns both nodes and the address of the
 /// first.
 async fn start_two_nodes(dirs: [&std::path::Path; 2]) -> (Arc<Replication>, Arc<Replication>, String) {
-    let first = ReplicationConfig { node_name: "a".to_owned(), ..test_config(dirs[0]) };
+    let first = ReplicationConfig { node_name: "a".to_owned(), ..replication_config_for_tests(dirs[0]) };
     let (a, address) = start_node(first).await;
     wait_until("a is ready", async || a.is_caught_up()).await;
 
@@ -75,7 +80,7 @@ async fn start_two_nodes(dirs: [&std::path::Path; 2]) -> (Arc<Replication>, Arc<
         node_name: "b".to_owned(),
         join: vec![address.clone()],
         leader_wait: Duration::from_secs(2),
-        ..test_config(dirs[1])
+        ..replication_config_for_tests(dirs[1])
     };
     let (b, _) = start_node(second).await;
     wait_until("b is ready", async || b.is_caught_up()).await;
@@ -90,7 +95,7 @@ fn a_node_without_replicas_writes_and_reads_through_the_others() {
         let (a, b, _) = start_two_nodes([dirs[0].path(), dirs[1].path()]).await;
 
         for step in 0..10 {
-            let report = b.write(SHARD, test_batch(0..20, step)).await.unwrap();
+            let report = b.write(SHARD, build_test_write_batch(0..20, step)).await.unwrap();
             assert!(report.rejected.is_empty() && report.refs.iter().all(Option::is_some), "{report:?}");
             // Acknowledged writes are visible immediately, on any node.
             assert_eq!(read_through_node(&b).await, expected_samples(20, step + 1));
@@ -98,7 +103,7 @@ fn a_node_without_replicas_writes_and_reads_through_the_others() {
 
         assert_eq!(read_shard_samples(&a, SHARD).await, expected_samples(20, 10));
         let source = b.snapshot(SHARD, ReadLevel::MaxStaleness(Duration::from_secs(5))).await.unwrap();
-        assert_eq!(read_source_blocking(source).await, expected_samples(20, 10));
+        assert_eq!(read_samples_on_blocking_thread(source).await, expected_samples(20, 10));
 
         // Concurrent reads of all shards share read index requests. Label queries are routed the
         // same way.
@@ -125,15 +130,15 @@ fn timed_routing_skips_a_wrong_or_unresponsive_leader_and_reports_a_missing_one(
     run_async_test(async {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let (a, b, address) = start_two_nodes([dirs[0].path(), dirs[1].path()]).await;
-        b.write(SHARD, test_batch(0..3, 0)).await.unwrap();
+        b.write(SHARD, build_test_write_batch(0..3, 0)).await.unwrap();
 
         // Node 77 accepts connections but never responds, and node 78 is unknown.
         let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        b.parts.context.peers.set_address(NodeId(77), &unresponsive.local_addr().unwrap().to_string());
+        b.parts.context.peers.set_peer_address(NodeId(77), &unresponsive.local_addr().unwrap().to_string());
         for (step, wrong_leader) in [(1, 77), (2, 78)] {
-            b.parts.local.router.inject_leader(SHARD, NodeId(wrong_leader));
-            b.write(SHARD, test_batch(0..3, step)).await.unwrap();
-            b.parts.local.router.inject_leader(SHARD, NodeId(wrong_leader));
+            b.parts.local.router.set_cached_leader_for_test(SHARD, NodeId(wrong_leader));
+            b.write(SHARD, build_test_write_batch(0..3, step)).await.unwrap();
+            b.parts.local.router.set_cached_leader_for_test(SHARD, NodeId(wrong_leader));
             assert_eq!(read_through_node(&b).await, expected_samples(3, step + 1));
         }
 
@@ -141,7 +146,7 @@ fn timed_routing_skips_a_wrong_or_unresponsive_leader_and_reports_a_missing_one(
         a.simulate_kill().await;
         drop(a);
         let begin = tokio::time::Instant::now();
-        let failure = match b.write(SHARD, test_batch(0..3, 3)).await {
+        let failure = match b.write(SHARD, build_test_write_batch(0..3, 3)).await {
             Err(ShardWriteError::Failed(failure)) => failure,
             other => panic!("{other:?}"),
         };
@@ -158,10 +163,11 @@ fn timed_routing_skips_a_wrong_or_unresponsive_leader_and_reports_a_missing_one(
         let restart_config = ReplicationConfig {
             node_name: "a".to_owned(),
             join: vec![address],
-            ..test_config(dirs[0].path())
+            ..replication_config_for_tests(dirs[0].path())
         };
         let (a, _) = start_node(restart_config).await;
-        wait_until("writes resume", async || b.write(SHARD, test_batch(0..3, 3)).await.is_ok()).await;
+        wait_until("writes resume", async || b.write(SHARD, build_test_write_batch(0..3, 3)).await.is_ok())
+            .await;
         assert_eq!(read_through_node(&b).await, expected_samples(3, 4));
 
         b.shutdown().await.unwrap();

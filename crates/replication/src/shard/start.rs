@@ -22,9 +22,9 @@ pub(crate) async fn start_shard(
 ) -> Result<(), ReplicationError> {
     let (group, opened_shard) = start_replica(local, shard, replica, initial_members).await?;
     match local.quarantine.quarantine_reason(replica.0) {
-        None => serve_when_caught_up(local, shard, group, opened_shard).await,
+        None => serve_replica_when_caught_up(local, shard, group, opened_shard).await,
         Some(reason) => {
-            local.set_state(shard, ShardState::Failed(reason));
+            local.set_shard_state(shard, ShardState::Failed(reason));
             drop((group, opened_shard));
             quarantine::rebuild_quarantined_replica(local, shard, replica).await;
             Ok(())
@@ -40,7 +40,7 @@ pub(crate) async fn start_replica(
     initial_members: Option<InitialMembers>,
 ) -> Result<(Arc<Group>, Arc<Shard>), ReplicationError> {
     let name = format!("shard {shard}");
-    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::group_error(&name, reason);
+    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(&name, reason);
 
     // Acquiring a replay permit cannot fail: the semaphore is never closed and lives as long as the
     // node.
@@ -63,7 +63,7 @@ pub(crate) async fn start_replica(
         Group::start(&local.context.raft, name.clone(), GroupId(replica.0), target, initial_members).await?;
     if let Some(reason) = local.quarantine.quarantine_reason(replica.0) {
         group.raft().runtime_config().elect(false);
-        opened.block_reads(Some(reason));
+        opened.set_read_rejection_reason(Some(reason));
     }
     local.context.groups.write().insert(replica.0, Arc::clone(&group));
     drop(permit);
@@ -71,7 +71,7 @@ pub(crate) async fn start_replica(
 }
 
 /// Waits until a replica has caught up, then puts it into service.
-pub(crate) async fn serve_when_caught_up(
+pub(crate) async fn serve_replica_when_caught_up(
     local: &Arc<LocalShards>,
     shard: ShardId,
     group: Arc<Group>,
@@ -80,13 +80,20 @@ pub(crate) async fn serve_when_caught_up(
     // Wait for the catch-up without a timeout: the group may lack a quorum for an election, or have
     // history to fetch.
     let caught_up = group.wait_caught_up().await;
-    caught_up.map_err(|error| ReplicationError::group_error(group.name.clone(), error))?;
+    caught_up.map_err(|error| ReplicationError::raft_group_error(group.name.clone(), error))?;
 
     let pending_bytes = Arc::clone(&local.pending_bytes);
     let clock = Arc::clone(&local.context.clock);
     let runtime = &local.context.raft.data_runtime;
-    let handle =
-        ShardHandle::start(shard, group, opened_shard, &local.context.config, pending_bytes, clock, runtime);
-    local.set_state(shard, ShardState::Ready(handle));
+    let handle = ShardHandle::spawn_write_proposer(
+        shard,
+        group,
+        opened_shard,
+        &local.context.config,
+        pending_bytes,
+        clock,
+        runtime,
+    );
+    local.set_shard_state(shard, ShardState::Ready(handle));
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Compares replicas at run time (I7): apply is a function of the log, so replicas are equal at the same entry.
+//! Compares the replicas of a shard at run time. Their state depends only on the Raft log, so they
+//! must be equal at the same log entry.
 //!
 //! Every ten minutes each shard's leader requests the members' state hashes at its last applied entry. If a quorum of at
 //! least three voters agrees, any replica that differs is quarantined, including the leader. Without such a quorum (a group
@@ -25,7 +26,7 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Determines from the available state hashes of a group's members, including learners, which state
 /// is correct. Only `voters` count towards a quorum.
-pub(crate) fn determine_correct_state(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u64>) -> Verdict {
+pub(crate) fn find_quorum_state_hash(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u64>) -> Verdict {
     let replicas_with =
         |hash: u64| hashes.iter().filter(move |(_, other)| **other == hash).map(|(id, _)| *id);
     let distinct: BTreeSet<u64> = hashes.values().copied().collect();
@@ -52,20 +53,20 @@ impl DivergedReplicas {
 
 /// Spawns the task that periodically compares the replicas of the shards that this node leads,
 /// until the node stops.
-pub(crate) fn spawn_comparison_loop(local: &Arc<LocalShards>) {
+pub(crate) fn spawn_replica_comparison_loop(local: &Arc<LocalShards>) {
     let local = Arc::clone(local);
     local.context.raft.data_runtime.clone().spawn(async move {
         while !local.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(local.context.config.compare_every).await;
             compare_state_hashes(&local).await;
-            day_digests::compare_digests(&local).await;
+            day_digests::compare_day_digests_across_replicas(&local).await;
         }
     });
 }
 
 /// Returns the voters of a group. Returns an empty set during a membership change, so that no
 /// replica is declared diverged while the quorum is changing.
-pub(crate) fn stable_voters(group: &Group) -> BTreeSet<u64> {
+pub(crate) fn voters_unless_joint_consensus(group: &Group) -> BTreeSet<u64> {
     match group.membership().get_joint_config().as_slice() {
         [voters] => voters.clone(),
         _ => BTreeSet::new(),
@@ -73,7 +74,7 @@ pub(crate) fn stable_voters(group: &Group) -> BTreeSet<u64> {
 }
 
 /// Returns the nodes of the other members of a group, by replica id.
-pub(crate) fn other_members(group: &Group) -> BTreeMap<u64, NodeId> {
+pub(crate) fn other_raft_group_members(group: &Group) -> BTreeMap<u64, NodeId> {
     let membership = group.membership();
     let others = membership.nodes().filter(|(id, _)| **id != group.id.0);
     others.map(|(id, peer)| (*id, NodeId(peer.node))).collect()
@@ -104,7 +105,7 @@ async fn compare_state_hashes(local: &Arc<LocalShards>) {
             continue;
         }
         let (index, hash) = handle.shard.state_hash();
-        let members = other_members(&handle.group);
+        let members = other_raft_group_members(&handle.group);
         for (replica, node) in &members {
             requests.entry(*node).or_default().push(ComparisonRequest { replica: *replica, index: index.0 });
         }
@@ -118,7 +119,7 @@ async fn compare_state_hashes(local: &Arc<LocalShards>) {
     for (group, index, hash, members) in led_groups {
         let member_hashes = members.keys().filter_map(|id| Some((*id, *reported_hashes.get(id)?)));
         let hashes: BTreeMap<u64, u64> = member_hashes.chain([(group.id.0, hash)]).collect();
-        let verdict = determine_correct_state(&stable_voters(&group), &hashes);
+        let verdict = find_quorum_state_hash(&voters_unless_joint_consensus(&group), &hashes);
         if verdict != Verdict::Identical {
             tracing::error!(group = %group.name, index, ?hashes, ?verdict, "replicas differ at the same entry");
         }
@@ -140,24 +141,30 @@ async fn compare_state_hashes(local: &Arc<LocalShards>) {
         }
     });
     join_all(notifications).await;
-    apply_verdicts(local, local_results).await;
+    apply_replica_comparison_results(local, local_results).await;
 }
 
 /// Responds with the state hashes of local replicas at the requested entries. Omits replicas that
 /// do not reach the entry in time or are too far past it.
-pub(crate) async fn report_state_hashes(context: &Context, requests: &[ComparisonRequest]) -> Response {
+pub(crate) async fn respond_with_replica_state_hashes(
+    context: &Context,
+    requests: &[ComparisonRequest],
+) -> Response {
     let hashes = requests.iter().map(|request| async move {
         let group = context.groups.read().get(&request.replica).cloned()?;
         group.wait_applied(LogIndex(request.index), COMPARISON_TIMEOUT).await.ok()?;
-        let Target::Shard(shard) = group.apply_target() else { return None };
-        Some((request.replica, shard.state_hash_at(LogIndex(request.index))?))
+        let Target::Shard(shard) = group.state_machine() else { return None };
+        Some((request.replica, shard.state_hash_at_log_index(LogIndex(request.index))?))
     });
     Response::Compared(join_all(hashes).await.into_iter().flatten().collect())
 }
 
 /// Applies the leaders' verdicts on local replicas: records undecided differences and quarantines
 /// replicas that differ from a quorum.
-pub(crate) async fn apply_verdicts(local: &Arc<LocalShards>, results: Vec<ComparisonResult>) {
+pub(crate) async fn apply_replica_comparison_results(
+    local: &Arc<LocalShards>,
+    results: Vec<ComparisonResult>,
+) {
     for ComparisonResult { replica, index, verdict } in results {
         let undecided = verdict == Verdict::Undecided;
         {
@@ -171,11 +178,11 @@ pub(crate) async fn apply_verdicts(local: &Arc<LocalShards>, results: Vec<Compar
 
         let Verdict::Majority { hash, healthy } = verdict else { continue };
         let Some(group) = local.context.groups.read().get(&replica).cloned() else { continue };
-        let Target::Shard(shard) = group.apply_target() else { continue };
+        let Target::Shard(shard) = group.state_machine() else { continue };
 
-        // The compared state may have been replaced since. Quarantine only if the hash at that
-        // index still differs.
-        let local_hash = shard.state_hash_at(LogIndex(index));
+        // The replica's state may have been replaced since the comparison. Quarantine the replica
+        // only if its state hash at the compared log index still differs from the quorum's.
+        let local_hash = shard.state_hash_at_log_index(LogIndex(index));
         if let Some(local_hash) = local_hash.filter(|local_hash| *local_hash != hash) {
             let record = quarantine::QuarantineRecord {
                 shard: shard.id(),
@@ -205,20 +212,20 @@ pub(crate) fn update_divergence_metrics(local: &LocalShards) {
 
 /// Returns whether the local replica of `group` has the same state as a quorum. Fails if no quorum
 /// agrees on a state.
-pub(crate) async fn matches_quorum(context: &Context, group: &Group) -> Result<bool, Failure> {
-    let Target::Shard(shard) = group.apply_target() else { return Ok(true) };
+pub(crate) async fn is_replica_equal_to_quorum(context: &Context, group: &Group) -> Result<bool, Failure> {
+    let Target::Shard(shard) = group.state_machine() else { return Ok(true) };
     let (index, local_hash) = shard.state_hash();
 
     let mut requests: BTreeMap<NodeId, Vec<ComparisonRequest>> = BTreeMap::new();
-    for (replica, node) in other_members(group) {
+    for (replica, node) in other_raft_group_members(group) {
         requests.entry(node).or_default().push(ComparisonRequest { replica, index: index.0 });
     }
     let mut hashes = request_state_hashes(context, requests).await;
     hashes.insert(group.id.0, local_hash);
 
-    let voters = stable_voters(group);
+    let voters = voters_unless_joint_consensus(group);
     let agreeing = hashes.iter().filter(|(id, hash)| voters.contains(id) && **hash == local_hash).count();
-    match determine_correct_state(&voters, &hashes) {
+    match find_quorum_state_hash(&voters, &hashes) {
         Verdict::Identical if agreeing * 2 > voters.len() => Ok(true),
         Verdict::Majority { hash, .. } => Ok(hash == local_hash),
         Verdict::Identical | Verdict::Undecided => {
@@ -235,7 +242,7 @@ mod tests {
     #[test]
     fn only_a_quorum_of_at_least_three_voters_decides_the_correct_state() {
         let verdict = |voters: &[u64], hashes: &[(u64, u64)]| {
-            determine_correct_state(&voters.iter().copied().collect(), &hashes.iter().copied().collect())
+            find_quorum_state_hash(&voters.iter().copied().collect(), &hashes.iter().copied().collect())
         };
         let majority = |healthy: &[u64]| Verdict::Majority { hash: 7, healthy: healthy.to_vec() };
 

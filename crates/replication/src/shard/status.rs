@@ -40,7 +40,7 @@ impl Connectivity {
     }
 
     /// Records the pairs of nodes that the latest check found unable to reach each other.
-    pub(crate) fn record_broken_links(&self, pairs: Vec<(NodeId, NodeId)>) {
+    pub(crate) fn record_disconnected_node_pairs(&self, pairs: Vec<(NodeId, NodeId)>) {
         let mut broken = self.broken_links.lock();
         broken.1 = if pairs.is_empty() { 0 } else { broken.1.saturating_add(1) };
         broken.0 = pairs;
@@ -48,13 +48,13 @@ impl Connectivity {
 
     /// Returns the pairs of nodes that cannot reach each other, if at least `min_checks`
     /// consecutive checks found broken links.
-    pub(crate) fn persistent_broken_links(&self, min_checks: u32) -> Vec<(NodeId, NodeId)> {
+    pub(crate) fn persistently_disconnected_node_pairs(&self, min_checks: u32) -> Vec<(NodeId, NodeId)> {
         let broken = self.broken_links.lock();
         if broken.1 >= min_checks { broken.0.clone() } else { Vec::new() }
     }
 
     /// Records the applied indexes and the corrupt replicas that a node has reported.
-    pub(crate) fn record_status(&self, node: NodeId, status: &NodeStatus) {
+    pub(crate) fn record_peer_status(&self, node: NodeId, status: &NodeStatus) {
         self.corrupt.lock().insert(node, status.corrupt_shards.iter().copied().collect());
         let mut applied = self.applied.lock();
         applied.retain(|(reporter, replica), _| *reporter != node || status.replicas.contains_key(replica));
@@ -62,7 +62,7 @@ impl Connectivity {
     }
 
     /// Returns the shards whose replica another node has last reported as corrupt.
-    pub(crate) fn corrupt_shards_on(&self, node: NodeId) -> Vec<ShardId> {
+    pub(crate) fn corrupt_shards_on_node(&self, node: NodeId) -> Vec<ShardId> {
         self.corrupt.lock().get(&node).cloned().unwrap_or_default()
     }
 
@@ -73,7 +73,7 @@ impl Connectivity {
 }
 
 /// Returns the status of this node and its replicas.
-pub(crate) fn local_status(local: &LocalShards) -> NodeStatus {
+pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
     let is_disk_full = local.context.disk_guard.is_full();
     // After a storage failure, no local replica accepts entries.
     let storage_failed = local.context.storage_failure().is_some();
@@ -120,7 +120,7 @@ pub(crate) fn local_status(local: &LocalShards) -> NodeStatus {
 
     NodeStatus {
         replicas,
-        reachable_peers: Some(local.context.fully_reachable_members()),
+        reachable_peers: Some(local.context.reachable_members_without_connect_failures()),
         poorly_connected: local.connectivity.is_poorly_connected(),
         incoming_snapshots: local.context.snapshot_transfers.progress_by_shard(),
         disk: placement::disk_space(&local.context),
@@ -140,9 +140,11 @@ pub(crate) fn update_cluster_metrics(local: &LocalShards) {
     let gauge = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
     let metrics = &context.metrics;
     metrics.members.set(gauge(cluster.members.len()));
-    metrics
-        .settings_drift
-        .set(gauge(context.settings_drift(&cluster, context.node, &context.published_settings.lock()).len()));
+    metrics.settings_drift.set(gauge(
+        context
+            .settings_differing_from_cluster(&cluster, context.node, &context.published_settings.lock())
+            .len(),
+    ));
 
     let stopped = local.restarts.stopped_shards();
     let mut led_shards = 0;
@@ -178,9 +180,9 @@ pub(crate) fn update_cluster_metrics(local: &LocalShards) {
 
 impl LocalShards {
     /// Returns the status that a node reports for its replicas, or `None` if it does not respond.
-    pub(crate) async fn request_status(&self, node: NodeId) -> Option<NodeStatus> {
+    pub(crate) async fn request_node_status(&self, node: NodeId) -> Option<NodeStatus> {
         if node == self.context.node {
-            return Some(local_status(self));
+            return Some(local_node_status(self));
         }
 
         let status = match self
@@ -201,16 +203,16 @@ impl LocalShards {
         };
 
         if let Some(status) = &status {
-            self.connectivity.record_status(node, status);
+            self.connectivity.record_peer_status(node, status);
         }
         status
     }
 
     /// Requests the status of all members, and returns it for those that respond.
-    pub(crate) async fn request_all_statuses(&self) -> BTreeMap<NodeId, NodeStatus> {
+    pub(crate) async fn request_all_node_statuses(&self) -> BTreeMap<NodeId, NodeStatus> {
         let cluster = self.context.cluster.load_full();
         let nodes = cluster.iter().flat_map(|cluster| cluster.members.keys().copied());
-        let requests = nodes.map(|node| async move { (node, self.request_status(node).await) });
+        let requests = nodes.map(|node| async move { (node, self.request_node_status(node).await) });
         let responses = join_all(requests.collect::<Vec<_>>()).await;
         responses.into_iter().filter_map(|(node, status)| Some((node, status?))).collect()
     }

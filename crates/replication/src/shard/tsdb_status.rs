@@ -45,8 +45,9 @@ impl Responder for StatusResponder {
 
             let not_ready = || Failure::unavailable("its replica is not ready", RETRY_AFTER);
             let handle = local.ready_replica(shard).ok_or_else(not_ready)?;
-            let catch_up =
-                async { handle.group.wait_applied(local.read_index(shard).await?, CATCH_UP_TIMEOUT).await };
+            let catch_up = async {
+                handle.group.wait_applied(local.request_raft_read_index(shard).await?, CATCH_UP_TIMEOUT).await
+            };
             let is_current = matches!(tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up).await, Ok(Ok(())));
 
             let mut status = run_blocking(move || Ok(handle.shard.tsdb_status(&tenant)?)).await?;
@@ -84,7 +85,7 @@ pub(crate) async fn collect_tsdb_status(
         }
     }
 
-    run_blocking(move || Ok(StorageStatus { warnings, ..sum.into_status(limit) })).await
+    run_blocking(move || Ok(StorageStatus { warnings, ..sum.into_tsdb_status(limit) })).await
 }
 
 /// Requests the status of a shard from one replica after the other, the local one first, and
@@ -102,7 +103,7 @@ async fn request_shard_status(
     let local_node = local.ready_replica(shard).map(|_| local.context.node);
     let mut reason = "it has no replica that is ready".to_owned();
     for node in local_node.into_iter().chain(local.remote_replica_nodes(shard)) {
-        match coordinator.request_node(node, TOPIC, request.0.clone()).await {
+        match coordinator.send_request_to_node(node, TOPIC, request.0.clone()).await {
             Ok(response) => return Ok(response),
             Err(failure) => reason = format!("node {}: {failure}", local.context.node_name(node)),
         }

@@ -57,7 +57,7 @@ impl PendingBytes {
 
     /// Reserves `bytes` for a batch that waits to be committed. Fails if that would exceed the
     /// limit, unless no other batch is pending.
-    fn try_reserve_bytes(self: &Arc<Self>, bytes: usize) -> Result<Reservation, Failure> {
+    fn try_reserve_pending_write_bytes(self: &Arc<Self>, bytes: usize) -> Result<Reservation, Failure> {
         let used = self.used.fetch_add(bytes, Ordering::Relaxed);
         let reservation = Reservation { bytes, pending: Arc::clone(self) };
         if used > 0 && used + bytes > self.limit {
@@ -74,7 +74,7 @@ impl PendingBytes {
     }
 
     /// Waits until no write batches are waiting to be committed in any shard.
-    pub(crate) async fn wait_until_drained(&self) {
+    pub(crate) async fn wait_until_no_pending_writes(&self) {
         loop {
             let idle = self.idle.notified();
             if self.used_bytes() == 0 {
@@ -89,7 +89,7 @@ impl PendingBytes {
     }
 }
 
-/// A reserved share of [`PendingBytes`], released when dropped.
+/// Bytes reserved for one write batch in [`PendingBytes`], released when dropped.
 #[derive(Debug)]
 struct Reservation {
     bytes: usize,
@@ -104,9 +104,9 @@ impl Drop for Reservation {
     }
 }
 
-/// The ticks on which busy shards propose. They are the same for the whole node, and for all nodes
-/// as far as their clocks agree, so that a node's own entries and those of other leaders reach its
-/// WAL together.
+/// The timer on whose ticks busy shards propose Raft entries. The ticks are the same for the whole
+/// node, and for all nodes as far as their clocks agree, so that a node's own entries and those of
+/// other leaders reach its WAL together.
 #[derive(Clone, Copy, Debug)]
 struct BatchTimer {
     origin: Instant,
@@ -133,7 +133,9 @@ impl BatchTimer {
             // tick is not used twice.
             Some(last) => {
                 let half = self.interval / 2;
-                self.tick_at_or_after(since.max(last + half).max(now.checked_sub(half).unwrap_or(now)))
+                self.first_batch_tick_at_or_after(
+                    since.max(last + half).max(now.checked_sub(half).unwrap_or(now)),
+                )
             }
             None => now,
         }
@@ -141,11 +143,11 @@ impl BatchTimer {
 
     /// Returns the time at which a shard may propose scraped batches that begin to arrive at `now`.
     fn next_scrape_proposal_time(&self, now: Instant) -> Instant {
-        self.tick_at_or_after(now + self.interval / 2)
+        self.first_batch_tick_at_or_after(now + self.interval / 2)
     }
 
     /// Returns the first tick of the batch timer at or after `earliest`.
-    fn tick_at_or_after(&self, earliest: Instant) -> Instant {
+    fn first_batch_tick_at_or_after(&self, earliest: Instant) -> Instant {
         let elapsed = earliest.duration_since(self.origin).as_nanos();
         let interval = self.interval.as_nanos();
         let remaining = (interval - elapsed % interval) % interval;
@@ -172,7 +174,7 @@ pub(crate) struct ShardHandle {
 impl ShardHandle {
     /// Spawns the task that proposes the write batches of `shard` to its Raft group, and returns
     /// the replica's handle.
-    pub(crate) fn start(
+    pub(crate) fn spawn_write_proposer(
         id: ShardId,
         group: Arc<Group>,
         shard: Arc<Shard>,
@@ -195,7 +197,7 @@ impl ShardHandle {
             term: None,
         };
 
-        runtime.spawn(proposer.run(incoming));
+        runtime.spawn(proposer.run_proposal_loop(incoming));
         Arc::new(Self { group, shard, queue, pending_bytes })
     }
 
@@ -203,7 +205,7 @@ impl ShardHandle {
     pub(crate) async fn write_batch(&self, batch: Arc<ShardBatch>) -> WriteResult {
         let reservation = self
             .pending_bytes
-            .try_reserve_bytes(estimate_batch_bytes(&batch))
+            .try_reserve_pending_write_bytes(estimate_batch_bytes(&batch))
             .map_err(ShardWriteError::Failed)?;
         let (responder, response) = oneshot::channel();
         let stopped = || ShardWriteError::Failed(Failure::unavailable("the shard has stopped", RETRY_AFTER));
@@ -262,13 +264,13 @@ struct Proposer {
     entry_bytes: usize,
     timer: BatchTimer,
     leader_wait: Duration,
-    /// The Raft term for which `shard` currently builds log entries. `None` if its planning state
-    /// must be reset first.
+    /// The Raft term for which `shard` currently builds log entries. `None` if `begin_term` must
+    /// first reset the state from which they are built.
     term: Option<u64>,
 }
 
 impl Proposer {
-    async fn run(mut self, mut incoming: mpsc::Receiver<QueuedBatch>) {
+    async fn run_proposal_loop(mut self, mut incoming: mpsc::Receiver<QueuedBatch>) {
         let mut in_flight: FuturesUnordered<BoxFuture<'static, ProposalOutcome>> = FuturesUnordered::new();
         let mut pending: Vec<QueuedBatch> = Vec::new();
         let mut pending_bytes = 0;
@@ -312,7 +314,7 @@ impl Proposer {
                     }
                 };
                 tokio::select! {
-                    Some(outcome) = in_flight.next(), if !in_flight.is_empty() => self.handle_proposal_outcome(&outcome),
+                    Some(outcome) = in_flight.next(), if !in_flight.is_empty() => self.forget_term_unless_proposal_committed(&outcome),
                     queued = incoming.recv(), if !is_entry_full => match queued {
                         Some(queued) => {
                             pending_bytes += queued.reservation.bytes;
@@ -329,7 +331,7 @@ impl Proposer {
                 }
             }
 
-            let term = match self.prepare_leader_term(&mut in_flight).await {
+            let term = match self.wait_for_leadership_and_begin_term(&mut in_flight).await {
                 Ok(term) => term,
                 Err(error) => {
                     (pending_bytes, propose_at) = (0, None);
@@ -351,7 +353,7 @@ impl Proposer {
 
     /// Waits until this replica leads, prepares the shard for planning in that term, and returns
     /// the term.
-    async fn prepare_leader_term(
+    async fn wait_for_leadership_and_begin_term(
         &mut self,
         in_flight: &mut FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     ) -> Result<u64, LeaderError> {
@@ -368,10 +370,10 @@ impl Proposer {
                 return Ok(term);
             }
 
-            // Entries in flight were planned in another term or before a failure, so they must
-            // complete first.
+            // The in-flight Raft proposals were built in another term or before a failure, so they
+            // must complete before new ones are built.
             while let Some(outcome) = in_flight.next().await {
-                self.handle_proposal_outcome(&outcome);
+                self.forget_term_unless_proposal_committed(&outcome);
             }
             if self.group.leader_term() == Some(term) {
                 self.shard.begin_term(term);
@@ -381,9 +383,10 @@ impl Proposer {
         }
     }
 
-    fn handle_proposal_outcome(&mut self, outcome: &ProposalOutcome) {
+    fn forget_term_unless_proposal_committed(&mut self, outcome: &ProposalOutcome) {
         if !outcome.committed {
-            // The entry may or may not be committed, so reset the planning state.
+            // The entry may or may not be committed, so the shard must begin the term again before
+            // it builds the next entry.
             self.term = None;
         }
     }
@@ -396,9 +399,9 @@ impl Proposer {
         in_flight: &mut FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     ) {
         let batches: Vec<Arc<ShardBatch>> = queued.iter().map(|queued| Arc::clone(&queued.batch)).collect();
-        let Plan { entry, verdicts } = self.shard.plan_entry(&batches, self.clock.now_ms());
+        let Plan { entry, verdicts } = self.shard.plan_raft_write_entry(&batches, self.clock.now_ms());
         if entry.len() > MAX_ENTRY_BYTES {
-            return self.reject_oversized_entry(queued, entry.len());
+            return self.reject_oversized_log_entry(queued, entry.len());
         }
 
         self.metrics.batches.inc_by(batches.len() as u64);
@@ -457,8 +460,9 @@ impl Proposer {
     /// Fails the batches of an entry whose size, `bytes`, is over the limit. The largest batch gets
     /// an error that names a metric, and the others are retried. `route_write` splits batches by an
     /// estimate before they get here, and then splits the rejected one into smaller pieces.
-    fn reject_oversized_entry(&mut self, queued: Vec<QueuedBatch>, bytes: usize) {
-        // Reset the planning state, which releases the ids that the plan allocated.
+    fn reject_oversized_log_entry(&mut self, queued: Vec<QueuedBatch>, bytes: usize) {
+        // Make the shard begin the term again, which releases the ids allocated for the rejected
+        // entry.
         self.term = None;
 
         let largest = (0..queued.len()).max_by_key(|position| queued[*position].reservation.bytes);

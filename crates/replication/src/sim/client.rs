@@ -10,7 +10,7 @@ use std::sync::Arc;
 use model::seam::{SeriesData, SeriesSource, ShardBatch};
 use model::{Failure, ShardId};
 
-use crate::node_test::{START_MS, sample_value, test_batch};
+use crate::node_test::{START_MS, build_test_write_batch, sample_value};
 
 /// Identifies a sample by its series number and time step.
 pub(crate) type SampleKey = (usize, i64);
@@ -30,8 +30,8 @@ pub(crate) struct Write {
 }
 
 impl Write {
-    pub(crate) fn to_batch(&self) -> Arc<ShardBatch> {
-        test_batch(self.series.clone(), self.step)
+    pub(crate) fn to_shard_batch(&self) -> Arc<ShardBatch> {
+        build_test_write_batch(self.series.clone(), self.step)
     }
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct History {
 impl History {
     /// Registers a write of `width` series at the next time step of the simulated client `client`,
     /// and returns the write's id.
-    pub(crate) fn begin_write(&mut self, shard: ShardId, client: usize, width: usize) -> u64 {
+    pub(crate) fn record_write_start(&mut self, shard: ShardId, client: usize, width: usize) -> u64 {
         let step = self.next_steps.entry((shard, client)).or_default();
         let write =
             Write { shard, series: client * 100..client * 100 + width, step: *step, is_in_flight: true };
@@ -69,7 +69,7 @@ impl History {
 
     /// Records that a simulated client's write was acknowledged at `now`, after which its samples
     /// must be visible.
-    pub(crate) fn record_ack(&mut self, write: u64, now: u64) {
+    pub(crate) fn record_write_acknowledgement(&mut self, write: u64, now: u64) {
         let Some(write) = self.unacknowledged.remove(&write) else { return };
         self.acked += 1;
         let visible_since = self.shards.entry(write.shard).or_default();
@@ -81,7 +81,7 @@ impl History {
 
     /// Records that an attempt of the write ended with an unknown outcome, so that it is sent
     /// again.
-    pub(crate) fn record_unknown_outcome(&mut self, write: u64) {
+    pub(crate) fn record_unknown_write_outcome(&mut self, write: u64) {
         self.unknown += 1;
         if let Some(write) = self.unacknowledged.get_mut(&write) {
             write.is_in_flight = false;
@@ -90,7 +90,7 @@ impl History {
 
     /// Checks the samples returned by a read that ran from `began` to `now`, and records that they
     /// must stay visible.
-    pub(crate) fn check_read(
+    pub(crate) fn verify_read_against_history(
         &mut self,
         shard: ShardId,
         began: u64,
@@ -136,7 +136,7 @@ impl History {
     }
 }
 
-/// Reads all samples of `source`, sorted by series and time.
+/// Reads the samples of all series in `source`, sorted by series and time.
 pub(crate) fn read_all_samples(source: &dyn SeriesSource) -> Result<VisibleSamples, Failure> {
     let mut samples = VisibleSamples::new();
     let mut iter = source.select(&crate::node_test::select_all_request())?;

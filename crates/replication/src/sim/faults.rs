@@ -1,59 +1,61 @@
-//! The fault schedule of a run: the kind, time and duration of each fault, as determined by the seed.
+//! The fault schedule of a simulation run: the kind, time and duration of each fault, as determined
+//! by the random seed.
 
 use super::entropy::Rng;
 use super::node::{ClockDrift, ShutdownKind};
 use super::world::World;
 
-/// The kinds of faults that a run can inject. The F numbers refer to docs/internals/faults.md.
+/// The kinds of faults that a simulation run can inject. docs/internals/faults.md describes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FaultKind {
-    /// F1: one node is killed.
+    /// A fault that kills one node.
     Kill,
-    /// F1: all nodes are killed at once.
+    /// A fault that kills all nodes at once.
     KillAll,
-    /// F2: one node loses power.
+    /// A fault in which one node loses power.
     PowerCut,
-    /// F2: all nodes lose power at once.
+    /// A fault in which all nodes lose power at once.
     PowerCutAll,
-    /// F2: a node loses power as soon as its vote reaches a candidate, and the candidate is
-    /// isolated.
+    /// A fault in which a node loses power as soon as its Raft vote reaches a candidate, and the
+    /// candidate is isolated.
     PowerCutVoter,
-    /// F3: one node is frozen.
+    /// A fault that freezes one node.
     Freeze,
-    /// F4: one node is partitioned in both directions.
+    /// A fault that cuts one node off from the network in both directions.
     Isolate,
-    /// F4: all traffic to one node is dropped.
+    /// A fault that drops all traffic to one node.
     DropInbound,
-    /// F4: all traffic from one node is dropped.
+    /// A fault that drops all traffic from one node.
     DropOutbound,
-    /// F4: two nodes cannot reach each other, but all others reach both.
+    /// A fault in which two nodes cannot reach each other, but all others reach both.
     PartitionPair,
-    /// F5: all network traffic is delayed.
+    /// A fault that delays all network traffic.
     SlowNet,
-    /// F5: the connections between two nodes are reset.
+    /// A fault that resets the connections between two nodes.
     ResetConnections,
-    /// F6: the database of a node has no space, even across a crash in that time.
+    /// A fault in which a node's database has no disk space, even if the node crashes and restarts
+    /// meanwhile.
     FullDisk,
-    /// F7: an fsync of a node's WAL fails.
+    /// A fault in which an fsync of a node's WAL fails.
     FsyncFails,
-    /// F9: the fsyncs of a node's WAL are slow.
+    /// A fault in which the fsyncs of a node's WAL are slow.
     SlowDisk,
-    /// F10: the wall clock of a node jumps, stops or runs ten times as fast.
+    /// A fault in which the wall clock of a node jumps, stops or runs ten times as fast.
     WallClockSkew,
-    /// F10: the monotonic clock of a node runs too fast or too slow.
+    /// A fault in which the monotonic clock of a node runs too fast or too slow.
     MonotonicClockDrift,
-    /// F18: a node transfers its leaderships and shuts down.
+    /// A node transfers its Raft leaderships and shuts down gracefully.
     GracefulStop,
     /// A shard's leader is requested to transfer its leadership.
     TransferLeadership,
     /// The log is purged of entries that a member still needs, which forces a snapshot transfer.
     PurgeLog,
-    /// F11: a replica is moved to another node.
+    /// A shard replica is moved to another node.
     MoveReplica,
-    /// F11: a node is drained or undrained.
+    /// A node is drained of its replicas, or the drain is undone.
     Drain,
-    /// F12: a node's disk is restored from an older backup. At most once per run, because the data
-    /// cannot be recovered if two nodes lose it.
+    /// A fault in which a node's disk is restored from an older backup. At most once per simulation
+    /// run, because the data cannot be recovered if two nodes lose it.
     StaleDisk,
 }
 
@@ -154,16 +156,16 @@ pub(crate) fn inject_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
         }
         FaultKind::PowerCutVoter => {
             // This fault is counted later, in `cut_power_of_voter`, once a vote arrives.
-            world.net.capture_next_vote();
-            if let Some(leader) = world.random_leader() {
+            world.net.capture_next_granted_raft_vote();
+            if let Some(leader) = world.random_raft_leader_node() {
                 crash_node(world, leader, ShutdownKind::Kill, rng.random_between(100, 1000));
             }
             return;
         }
         FaultKind::Freeze if world.nodes[victim].incarnation.is_some() => {
             world.nodes[victim].frozen = true;
-            world.net.set_frozen(victim, true);
-            world.schedule_action(duration_ms, FaultAction::Unfreeze(victim));
+            world.net.set_node_frozen(victim, true);
+            world.schedule_fault_action(duration_ms, FaultAction::Unfreeze(victim));
         }
         FaultKind::Isolate | FaultKind::DropInbound | FaultKind::DropOutbound => {
             let inbound = (0..node_count).map(|node| (node, victim));
@@ -180,8 +182,8 @@ pub(crate) fn inject_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
         }
         FaultKind::SlowNet => {
             let min_delay = rng.random_between(0, 100);
-            world.net.set_extra_delay(Some((min_delay, min_delay + rng.random_between(20, 200))));
-            world.schedule_action(slowdown_ms, FaultAction::RestoreNetworkSpeed);
+            world.net.set_extra_packet_delay(Some((min_delay, min_delay + rng.random_between(20, 200))));
+            world.schedule_fault_action(slowdown_ms, FaultAction::RestoreNetworkSpeed);
         }
         FaultKind::ResetConnections => world.net.reset_connections(victim, other),
         FaultKind::FullDisk => {
@@ -189,9 +191,9 @@ pub(crate) fn inject_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
             // that.
             let duration_ms = rng.random_between(1500, 6000);
             world.nodes[victim].set_disk_full(true);
-            world.schedule_action(duration_ms, FaultAction::FreeDiskSpace(victim));
+            world.schedule_fault_action(duration_ms, FaultAction::FreeDiskSpace(victim));
             if rng.percent_chance(75) {
-                world.schedule_action(
+                world.schedule_fault_action(
                     rng.random_between(1000, duration_ms),
                     FaultAction::CutPower(victim, rng.random_between(100, 1000)),
                 );
@@ -199,12 +201,12 @@ pub(crate) fn inject_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
         }
         FaultKind::FsyncFails if world.nodes[victim].incarnation.is_some() => {
             world.nodes[victim].fail_next_sync();
-            world.schedule_action(duration_ms, FaultAction::HealDisk(victim));
+            world.schedule_fault_action(duration_ms, FaultAction::HealDisk(victim));
         }
         FaultKind::SlowDisk => {
             let min_delay = rng.random_between(20, 400);
             world.nodes[victim].sync_latency_ms = (min_delay, min_delay + rng.random_between(0, 500));
-            world.schedule_action(slowdown_ms, FaultAction::HealDisk(victim));
+            world.schedule_fault_action(slowdown_ms, FaultAction::HealDisk(victim));
         }
         FaultKind::WallClockSkew => {
             let hour = 3_600_000;
@@ -214,16 +216,16 @@ pub(crate) fn inject_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
                 2 => world.nodes[victim].clock_drift.wall = 0,
                 _ => world.nodes[victim].clock_drift.wall = 1000,
             }
-            world.schedule_action(duration_ms, FaultAction::ResetClockRates(victim));
+            world.schedule_fault_action(duration_ms, FaultAction::ResetClockRates(victim));
         }
         FaultKind::MonotonicClockDrift => {
             let monotonic = rng.choose_random(&[30, 60, 150, 300, 1000]).unwrap_or(100);
             world.nodes[victim].clock_drift =
                 ClockDrift { monotonic, wall: i64::try_from(monotonic).unwrap_or(100) };
-            world.schedule_action(duration_ms, FaultAction::ResetClockRates(victim));
+            world.schedule_fault_action(duration_ms, FaultAction::ResetClockRates(victim));
         }
         FaultKind::GracefulStop => {
-            let Some(parts) = world.nodes[victim].running_parts().cloned() else { return };
+            let Some(parts) = world.nodes[victim].running_node_components().cloned() else { return };
             world.nodes[victim].spawn_on_runtime(async move {
                 crate::node::reconcile::transfer_all_leaderships(&parts.local).await;
                 // The shutdown flush fails on a full disk. That is safe, because acknowledged
@@ -233,9 +235,9 @@ pub(crate) fn inject_fault(world: &mut World, kind: FaultKind, rng: &mut Rng) {
             world.pending_stops.push((world.now + rng.random_between(20, 1500), victim, duration_ms));
         }
         FaultKind::TransferLeadership => world.request_leadership_transfer(victim, other),
-        FaultKind::PurgeLog => world.flush_and_purge(victim),
+        FaultKind::PurgeLog => world.flush_and_purge_raft_logs(victim),
         FaultKind::MoveReplica => world.request_replica_move(victim, rng),
-        FaultKind::Drain => world.toggle_drain(victim, other),
+        FaultKind::Drain => world.toggle_node_drain(victim, other),
         FaultKind::StaleDisk => {
             if !world.back_up_or_restore_disk(victim, duration_ms) {
                 return;
@@ -261,13 +263,13 @@ pub(crate) fn cut_power_of_voter(world: &mut World, (voter, candidate): (usize, 
 pub(crate) fn crash_node(world: &mut World, node: usize, shutdown: ShutdownKind, downtime_ms: u64) {
     if world.nodes[node].incarnation.is_some() {
         world.nodes[node].kill_or_cut_power(&world.net.clone(), shutdown);
-        world.schedule_action(downtime_ms, FaultAction::Start(node));
+        world.schedule_fault_action(downtime_ms, FaultAction::Start(node));
     }
 }
 
 fn partition_links(world: &mut World, links: Vec<(usize, usize)>, duration_ms: u64) {
     for (from, to) in &links {
-        world.net.set_partitioned(*from, *to, from != to);
+        world.net.set_link_partitioned(*from, *to, from != to);
     }
-    world.schedule_action(duration_ms, FaultAction::HealPartition(links));
+    world.schedule_fault_action(duration_ms, FaultAction::HealPartition(links));
 }

@@ -1,4 +1,5 @@
-//! Invariants that the nodes must satisfy after every tick (I8, I7).
+//! Invariants that the simulated nodes must satisfy after every tick: Raft's safety properties and
+//! equal replicas.
 //!
 //! | invariant | check |
 //! |---|---|
@@ -126,7 +127,7 @@ impl InvariantChecker {
         let last = state.last.map_or(0, |last| last.index);
         // The purged index may exceed the applied index while a snapshot is installed, because the
         // log is purged before the state is replaced.
-        let installing = || parts.context.data_dir.incoming_dir(group.id.0).is_dir();
+        let installing = || parts.context.data_dir.incoming_snapshot_dir(group.id.0).is_dir();
         if (purged > applied && !installing()) || applied > last {
             return Err(format!("I8 order: purged {purged}, applied {applied}, last {last}"));
         }
@@ -147,7 +148,7 @@ impl InvariantChecker {
         }
         observed.applied = applied;
 
-        if let Target::Shard(shard) = group.apply_target() {
+        if let Target::Shard(shard) = group.state_machine() {
             let (index, hash) = shard.state_hash();
             let (expected_hash, first_node) =
                 *self.hashes.entry((group.name.clone(), index.0)).or_insert((hash, node_index));

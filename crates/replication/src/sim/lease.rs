@@ -34,7 +34,7 @@ pub(crate) struct CounterHistory {
 impl CounterHistory {
     /// Records that the counter value `number` was acknowledged under the lease `lease_number`.
     /// Acknowledgements may arrive late, so higher values may be recorded already.
-    fn record_ack(&mut self, number: u64, lease_number: u64) {
+    fn record_acknowledged_counter_value(&mut self, number: u64, lease_number: u64) {
         let before = self.lease_by_value.range(..number).next_back().map(|(_, lease_number)| *lease_number);
         let after =
             self.lease_by_value.range(number..).next().map(|(number, lease_number)| (*number, *lease_number));
@@ -61,7 +61,7 @@ impl CounterHistory {
     }
 
     /// Fails with the first recorded violation of the lease invariant, if there was one.
-    pub(crate) fn check_invariant(&self) -> Result<(), String> {
+    pub(crate) fn check_lease_invariant(&self) -> Result<(), String> {
         self.violation.clone().map_or(Ok(()), Err)
     }
 }
@@ -72,7 +72,7 @@ pub(crate) async fn increment_while_holding_lease(
     acknowledged: AcknowledgedCounts,
 ) {
     let coordinator = Coordinator(state);
-    let mut lease_watch = coordinator.offer_lease(LEASE_NAME);
+    let mut lease_watch = coordinator.offer_to_hold_lease(LEASE_NAME);
     loop {
         let lease = lease_watch.wait_for(Option::is_some).await.map(|lease| lease.clone());
         let Ok(Some(lease)) = lease else { return };
@@ -84,7 +84,7 @@ pub(crate) async fn increment_while_holding_lease(
             let write = (COUNTER_KEY.to_vec(), Some(next.to_string().into_bytes()));
             match coordinator.write_with_lease(&lease, vec![write]).await {
                 Ok(()) => {
-                    acknowledged.lock().record_ack(next, lease.handover_count());
+                    acknowledged.lock().record_acknowledged_counter_value(next, lease.lease_handover_count());
                     next += 1;
                 }
                 Err(LeaseWriteError::Lost) => break,
@@ -94,7 +94,7 @@ pub(crate) async fn increment_while_holding_lease(
             tokio::time::sleep(INCREMENT_DELAYS[next as usize % INCREMENT_DELAYS.len()]).await;
         }
 
-        // Wait until the local state also reflects the loss of the lease.
+        // Wait until this node's lease watch channel also reflects the loss of the lease.
         if lease_watch.wait_for(|current| current.as_ref() != Some(&lease)).await.is_err() {
             return;
         }
@@ -109,8 +109,10 @@ mod tests {
     fn duplicate_values_and_values_out_of_lease_order_are_detected() {
         let check = |numbers: &[(u64, u64)]| {
             let mut history = CounterHistory::default();
-            numbers.iter().for_each(|(number, lease_number)| history.record_ack(*number, *lease_number));
-            history.check_invariant()
+            numbers.iter().for_each(|(number, lease_number)| {
+                history.record_acknowledged_counter_value(*number, *lease_number)
+            });
+            history.check_lease_invariant()
         };
         assert_eq!(check(&[(1, 1), (4, 2), (2, 1), (5, 5)]), Ok(()));
         for invalid in [[(1, 1), (1, 1)], [(5, 2), (6, 1)], [(5, 1), (5, 2)], [(7, 2), (3, 3)]] {

@@ -36,8 +36,8 @@ use world::{RunOptions, World};
 const RUN_SEED_VAR: &str = "ISOBAR_SIM_RUN";
 const RUN_DIR_VAR: &str = "ISOBAR_SIM_FOLDER";
 
-/// Seeds that once exposed a bug. A seed's run changes with the code, so they may no longer
-/// reproduce the same situation.
+/// Simulation seeds that once exposed a bug. A seed's run changes with the code, so they may no
+/// longer reproduce the same situation.
 const REGRESSION_SEEDS: [u64; 14] = [56, 172, 185, 197, 288, 292, 296, 298, 403, 497, 604, 798, 817, 1472];
 
 /// The result of one simulation run, which its child process writes to a file.
@@ -55,7 +55,7 @@ fn create_scratch_dir() -> tempfile::TempDir {
 }
 
 /// Runs one seed in this process, and writes its trace and outcome to `dir`.
-fn run_seed_in_process(seed: u64, dir: &Path) {
+fn simulate_seed_in_this_process(seed: u64, dir: &Path) {
     entropy::seed_process_randomness(seed);
     let options = RunOptions::from_seed(seed);
     let panics = std::sync::Arc::new(Mutex::new(Vec::new()));
@@ -68,8 +68,8 @@ fn run_seed_in_process(seed: u64, dir: &Path) {
     // derive from the seed.
     let run = std::thread::spawn(move || {
         let mut world = World::new(options, &data_dir);
-        let result = world.run();
-        let (hash, lines) = world.net.take_trace();
+        let result = world.run_simulation();
+        let (hash, lines) = world.net.take_event_trace();
         (result, hash, lines)
     });
     let (result, hash, lines) =
@@ -91,7 +91,7 @@ fn run_seed_in_process(seed: u64, dir: &Path) {
 }
 
 /// Runs one seed in a child process and reads its outcome.
-fn run_seed_in_child(seed: u64, dir: &Path) -> RunOutcome {
+fn simulate_seed_in_child_process(seed: u64, dir: &Path) -> RunOutcome {
     std::fs::create_dir_all(dir).expect("the directory of the run can be created");
     let output = Command::new(std::env::current_exe().expect("the path of the test binary"))
         .args(["sim::simulated_clusters_keep_their_promises", "--exact", "--nocapture", "--test-threads=1"])
@@ -135,7 +135,7 @@ fn read_env_number(name: &str) -> Option<u64> {
 
 /// Runs the seeds in parallel, one per core, and returns the outcomes by seed. The files of failed
 /// runs are kept.
-fn run_seeds(seeds: &[u64]) -> BTreeMap<u64, RunOutcome> {
+fn simulate_seeds_in_parallel(seeds: &[u64]) -> BTreeMap<u64, RunOutcome> {
     let next = AtomicUsize::new(0);
     let outcomes = Mutex::new(BTreeMap::new());
     let scratch = create_scratch_dir();
@@ -147,7 +147,7 @@ fn run_seeds(seeds: &[u64]) -> BTreeMap<u64, RunOutcome> {
                 loop {
                     let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)).copied() else { return };
                     let dir = scratch.path().join(seed.to_string());
-                    let outcome = run_seed_in_child(seed, &dir);
+                    let outcome = simulate_seed_in_child_process(seed, &dir);
                     if outcome.failure.is_some() {
                         save_failed_run(&dir, seed);
                     }
@@ -204,7 +204,7 @@ fn power_cut_at_any_step_of_a_move_neither_loses_nor_duplicates_samples() {
                 for step in replica_moves::MoveStep::ALL {
                     let dir = create_scratch_dir();
                     let moved = World::new(RunOptions::with_joining_node(), dir.path())
-                        .crash_while_moving(step, victim);
+                        .crash_during_replica_move(step, victim);
                     assert_eq!(moved, Ok(()), "{victim:?} at {step:?}");
                 }
             });
@@ -231,7 +231,8 @@ fn data_lost_by_one_replica_is_restored_from_the_others() {
             scope.spawn(move || {
                 let dir = create_scratch_dir();
                 assert_eq!(
-                    World::new(RunOptions::with_three_nodes(), dir.path()).lose_data_and_repair(part),
+                    World::new(RunOptions::with_three_nodes(), dir.path())
+                        .inject_data_loss_and_verify_repair(part),
                     Ok(()),
                     "{part:?}"
                 );
@@ -249,7 +250,10 @@ fn mixed_version_cluster_writes_new_formats_only_after_all_nodes_upgrade() {
 #[test]
 fn corrupt_sole_replica_is_left_untouched() {
     let dir = create_scratch_dir();
-    assert_eq!(World::new(RunOptions::with_single_node(), dir.path()).corrupt_sole_replica(), Ok(()));
+    assert_eq!(
+        World::new(RunOptions::with_single_node(), dir.path()).verify_corrupt_sole_replica_is_kept(),
+        Ok(())
+    );
 }
 
 #[test]
@@ -264,7 +268,7 @@ fn leader_balancing_converges_when_each_node_has_only_some_shards() {
 #[test]
 fn simulated_clusters_keep_their_promises() {
     if let (Some(seed), Some(dir)) = (read_env_number(RUN_SEED_VAR), read_env_var(RUN_DIR_VAR)) {
-        return run_seed_in_process(seed, Path::new(&dir));
+        return simulate_seed_in_this_process(seed, Path::new(&dir));
     }
 
     let single_seed = read_env_number("ISOBAR_SIM_SEED");
@@ -278,7 +282,8 @@ fn simulated_clusters_keep_their_promises() {
 
     // Check determinism: two runs of the same seed must produce the same trace.
     let repeat_dir = create_scratch_dir();
-    let repeats = [0, 1].map(|n| run_seed_in_child(first, &repeat_dir.path().join(n.to_string())));
+    let repeats =
+        [0, 1].map(|n| simulate_seed_in_child_process(first, &repeat_dir.path().join(n.to_string())));
     if repeats[0].trace_hash != repeats[1].trace_hash {
         save_failed_run(&repeat_dir.path().join("0"), first);
         panic!("two runs of seed {first} differ: {} and {}", repeats[0].trace_hash, repeats[1].trace_hash);
@@ -288,7 +293,7 @@ fn simulated_clusters_keep_their_promises() {
     if single_seed.is_none() {
         seeds.extend(REGRESSION_SEEDS.iter().filter(|seed| !(first..first + count).contains(*seed)));
     }
-    let outcomes = run_seeds(&seeds);
+    let outcomes = simulate_seeds_in_parallel(&seeds);
 
     let mut total: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for outcome in outcomes.values() {

@@ -34,10 +34,10 @@ const PARTITION_TIMEOUT_MS: u64 = 1000;
 /// How long a machine may be unresponsive before the pings of `rpc` fail and its connections break,
 /// in milliseconds.
 const PING_TIMEOUT_MS: u64 = 5000;
-/// The lane number of connections that are opened for a single request.
+/// The connection type (lane) number of connections that are opened for a single request.
 const ONE_SHOT_LANE: u8 = 3;
 
-fn lane_number(lane: Lane) -> u8 {
+fn connection_type_number(lane: Lane) -> u8 {
     match lane {
         Lane::Control => 0,
         Lane::Data => 1,
@@ -160,7 +160,7 @@ impl Net {
 
     /// Registers a new start of a simulated node at `address`, and increments its incarnation
     /// number.
-    pub(crate) fn begin_incarnation(&self, node: usize, address: &str) {
+    pub(crate) fn register_node_start(&self, node: usize, address: &str) {
         let host = &mut self.state.lock().hosts[node];
         address.clone_into(&mut host.address);
         host.incarnation += 1;
@@ -204,12 +204,12 @@ impl Net {
         }
     }
 
-    pub(crate) fn set_frozen(&self, node: usize, frozen: bool) {
+    pub(crate) fn set_node_frozen(&self, node: usize, frozen: bool) {
         self.state.lock().hosts[node].frozen = frozen;
     }
 
     /// Partitions or heals the link in the direction from `from` to `to`.
-    pub(crate) fn set_partitioned(&self, from: usize, to: usize, is_partitioned: bool) {
+    pub(crate) fn set_link_partitioned(&self, from: usize, to: usize, is_partitioned: bool) {
         let mut state = self.state.lock();
         if is_partitioned {
             state.partitioned.insert((from, to));
@@ -218,7 +218,7 @@ impl Net {
         }
     }
 
-    pub(crate) fn set_extra_delay(&self, delay_range_ms: Option<(u64, u64)>) {
+    pub(crate) fn set_extra_packet_delay(&self, delay_range_ms: Option<(u64, u64)>) {
         self.state.lock().extra_delay = delay_range_ms;
     }
 
@@ -246,28 +246,28 @@ impl Net {
 
     /// Appends a line to the run's event trace, which is compared between runs to check
     /// determinism.
-    pub(crate) fn append_trace(&self, line: &str) {
-        self.state.lock().append_trace(line);
+    pub(crate) fn append_to_event_trace(&self, line: &str) {
+        self.state.lock().append_to_event_trace(line);
     }
 
-    pub(crate) fn take_trace(&self) -> (u64, Vec<String>) {
+    pub(crate) fn take_event_trace(&self) -> (u64, Vec<String>) {
         let mut state = self.state.lock();
         (state.trace_hash, std::mem::take(&mut state.trace))
     }
 
     /// Returns how often each kind of network event occurred.
-    pub(crate) fn event_counts(&self) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn network_event_counts(&self) -> BTreeMap<&'static str, u64> {
         self.state.lock().event_counts.clone()
     }
 
     /// Removes and returns the invariant violations observed in messages.
-    pub(crate) fn take_violations(&self) -> Vec<String> {
+    pub(crate) fn take_invariant_violations(&self) -> Vec<String> {
         std::mem::take(&mut self.state.lock().violations)
     }
 
     /// Makes the network record the next granted Raft vote that it delivers, so that the voter's
     /// power can be cut.
-    pub(crate) fn capture_next_vote(&self) {
+    pub(crate) fn capture_next_granted_raft_vote(&self) {
         self.state.lock().awaits_vote = true;
     }
 
@@ -286,12 +286,17 @@ impl Net {
 
         let connections: Vec<Connection> = state.connections.keys().copied().collect();
         for connection in connections {
-            self.deliver_on_connection(&mut state, connection, now);
+            self.deliver_due_packets_on_connection(&mut state, connection, now);
         }
         state.connections.retain(|_, packets| !packets.is_empty());
     }
 
-    fn deliver_on_connection(self: &Arc<Self>, state: &mut State, connection: Connection, now: u64) {
+    fn deliver_due_packets_on_connection(
+        self: &Arc<Self>,
+        state: &mut State,
+        connection: Connection,
+        now: u64,
+    ) {
         loop {
             let Some(packets) = state.connections.get_mut(&connection) else { return };
             let Some(front) = packets.front() else { return };
@@ -308,15 +313,15 @@ impl Net {
             }
 
             let Some(packet) = packets.pop_front() else { return };
-            self.handle_packet(state, connection, packet);
+            self.deliver_packet_to_node(state, connection, packet);
         }
     }
 
-    fn handle_packet(self: &Arc<Self>, state: &mut State, connection: Connection, packet: Packet) {
+    fn deliver_packet_to_node(self: &Arc<Self>, state: &mut State, connection: Connection, packet: Packet) {
         let Packet { incarnation, waiter, body, .. } = packet;
         let line =
             format!("{} {}>{} {} {}", state.now, connection.from, connection.to, connection.lane, body);
-        state.append_trace(&line);
+        state.append_to_event_trace(&line);
 
         match body {
             Body::Request { request, timeout } => {
@@ -344,7 +349,8 @@ impl Net {
                 let reverse = Connection { from: connection.to, to: connection.from, lane: connection.lane };
                 running.handle.spawn(async move {
                     let mut is_vote = false;
-                    let response = net.handle_request(&service, &from, request, &mut is_vote);
+                    let response =
+                        net.dispatch_request_to_peer_service(&service, &from, request, &mut is_vote);
                     // A late response is dropped, because the caller has timed out.
                     if let Ok(result) = tokio::time::timeout(timeout, response).await {
                         net.send_packet(reverse, incarnation, waiter, Body::Response { result, is_vote });
@@ -363,7 +369,7 @@ impl Net {
         }
     }
 
-    async fn handle_request(
+    async fn dispatch_request_to_peer_service(
         &self,
         service: &PeerHandler,
         from: &rpc::Identity,
@@ -376,7 +382,7 @@ impl Net {
             _ => Some(AdmissionKind::Data),
         };
         if let Some(admission) = admission {
-            service.check_admission(from.node, admission).map_err(PeerError::Failed)?;
+            service.authorize_peer_call(from.node, admission).map_err(PeerError::Failed)?;
         }
 
         let result = match request {
@@ -391,9 +397,9 @@ impl Net {
                 let batch = ShardBatch::clone(&batch);
                 Ok(Reply::Write(service.write_batch(from.node, shard, batch, timeout).await))
             }
-            SimRequest::ReadIndex(shards) => Ok(Reply::Indexes(service.read_indexes(shards).await)),
+            SimRequest::ReadIndex(shards) => Ok(Reply::Indexes(service.raft_read_indexes(shards).await)),
             SimRequest::Fragment(fragment) => service
-                .evaluate_fragment(from.node, fragment)
+                .evaluate_query_fragment(from.node, fragment)
                 .await
                 .map(|partial| Reply::Bytes(partial.into())),
             SimRequest::Meta(body) => {
@@ -469,7 +475,7 @@ impl Net {
 }
 
 impl State {
-    fn append_trace(&mut self, line: &str) {
+    fn append_to_event_trace(&mut self, line: &str) {
         self.trace_hash = fnv1a_update(self.trace_hash, line.as_bytes());
         self.trace.push(line.to_owned());
     }
@@ -532,9 +538,9 @@ impl fmt::Debug for SimPeerClient {
 impl SimPeerClient {
     /// Returns the index of the host at the address of `node`. Like the real handshake, fails if a
     /// different node runs there.
-    fn resolve_node(&self, node: NodeId) -> Result<usize, PeerError> {
+    fn host_index_for_node(&self, node: NodeId) -> Result<usize, PeerError> {
         let address = self.peer_address(node).ok_or(PeerError::UnknownNode(node))?;
-        let host = self.resolve_address(&address)?;
+        let host = self.host_index_for_address(&address)?;
         let state = self.net.state.lock();
         let is_other_node =
             state.hosts[host].running.as_ref().is_some_and(|running| running.identity.load().node != node);
@@ -545,14 +551,20 @@ impl SimPeerClient {
         Ok(host)
     }
 
-    fn resolve_address(&self, address: &str) -> Result<usize, PeerError> {
+    fn host_index_for_address(&self, address: &str) -> Result<usize, PeerError> {
         let state = self.net.state.lock();
         let found = state.hosts.iter().position(|host| host.address == address);
         let reason = || "no node listens at this address".to_owned();
         found.ok_or_else(|| PeerError::Unreachable { peer: address.to_owned(), reason: reason() })
     }
 
-    async fn call_host(&self, to: usize, lane: u8, request: SimRequest, timeout: Duration) -> CallResult {
+    async fn send_rpc_to_simulated_host(
+        &self,
+        to: usize,
+        lane: u8,
+        request: SimRequest,
+        timeout: Duration,
+    ) -> CallResult {
         let (waiter, response) = oneshot::channel();
         let connection = Connection { from: self.from, to, lane };
         self.net.send_packet(connection, self.incarnation, waiter, Body::Request { request, timeout });
@@ -580,7 +592,7 @@ impl SimPeerClient {
 }
 
 impl PeerCalls for SimPeerClient {
-    fn set_address(&self, node: NodeId, address: &str) {
+    fn set_peer_address(&self, node: NodeId, address: &str) {
         self.addresses.lock().insert(node, address.into());
     }
 
@@ -599,7 +611,7 @@ impl PeerCalls for SimPeerClient {
     fn time_since_last_response(&self, node: NodeId) -> Duration {
         let Some(address) = self.peer_address(node) else { return Duration::ZERO };
         let last_response = self
-            .resolve_address(&address)
+            .host_index_for_address(&address)
             .ok()
             .and_then(|host| self.last_response.lock().get(&host).copied());
         last_response.unwrap_or(self.created_at).elapsed()
@@ -615,8 +627,16 @@ impl PeerCalls for SimPeerClient {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
         Box::pin(async move {
-            let to = self.resolve_node(node)?;
-            match self.call_host(to, lane_number(lane), SimRequest::Raft { group, message }, timeout).await? {
+            let to = self.host_index_for_node(node)?;
+            match self
+                .send_rpc_to_simulated_host(
+                    to,
+                    connection_type_number(lane),
+                    SimRequest::Raft { group, message },
+                    timeout,
+                )
+                .await?
+            {
                 Reply::Bytes(bytes) => Ok(bytes),
                 _ => Err(self.unexpected_response_error()),
             }
@@ -631,9 +651,12 @@ impl PeerCalls for SimPeerClient {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<WriteResponse, PeerError>> {
         Box::pin(async move {
-            let to = self.resolve_node(node)?;
+            let to = self.host_index_for_node(node)?;
             let request = SimRequest::Write { shard, batch, timeout };
-            match self.call_host(to, lane_number(Lane::Request), request, timeout).await? {
+            match self
+                .send_rpc_to_simulated_host(to, connection_type_number(Lane::Request), request, timeout)
+                .await?
+            {
                 Reply::Write(response) => Ok(response),
                 _ => Err(self.unexpected_response_error()),
             }
@@ -647,9 +670,12 @@ impl PeerCalls for SimPeerClient {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<ReadIndexes, PeerError>> {
         Box::pin(async move {
-            let to = self.resolve_node(node)?;
+            let to = self.host_index_for_node(node)?;
             let request = SimRequest::ReadIndex(shards.to_vec());
-            match self.call_host(to, lane_number(Lane::Control), request, timeout).await? {
+            match self
+                .send_rpc_to_simulated_host(to, connection_type_number(Lane::Control), request, timeout)
+                .await?
+            {
                 Reply::Indexes(indexes) => Ok(indexes),
                 _ => Err(self.unexpected_response_error()),
             }
@@ -663,9 +689,14 @@ impl PeerCalls for SimPeerClient {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Vec<u8>, PeerError>> {
         Box::pin(async move {
-            let to = self.resolve_node(node)?;
+            let to = self.host_index_for_node(node)?;
             match self
-                .call_host(to, lane_number(Lane::Request), SimRequest::Fragment(fragment), timeout)
+                .send_rpc_to_simulated_host(
+                    to,
+                    connection_type_number(Lane::Request),
+                    SimRequest::Fragment(fragment),
+                    timeout,
+                )
                 .await?
             {
                 Reply::Bytes(bytes) => Ok(bytes.into()),
@@ -681,8 +712,16 @@ impl PeerCalls for SimPeerClient {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
         Box::pin(async move {
-            let to = self.resolve_node(node)?;
-            match self.call_host(to, lane_number(Lane::Control), SimRequest::Meta(body), timeout).await? {
+            let to = self.host_index_for_node(node)?;
+            match self
+                .send_rpc_to_simulated_host(
+                    to,
+                    connection_type_number(Lane::Control),
+                    SimRequest::Meta(body),
+                    timeout,
+                )
+                .await?
+            {
                 Reply::Bytes(bytes) => Ok(bytes),
                 _ => Err(self.unexpected_response_error()),
             }
@@ -696,8 +735,8 @@ impl PeerCalls for SimPeerClient {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, PeerError>> {
         Box::pin(async move {
-            let to = self.resolve_address(address)?;
-            match self.call_host(to, ONE_SHOT_LANE, SimRequest::Meta(body), timeout).await? {
+            let to = self.host_index_for_address(address)?;
+            match self.send_rpc_to_simulated_host(to, ONE_SHOT_LANE, SimRequest::Meta(body), timeout).await? {
                 Reply::Bytes(bytes) => Ok(bytes),
                 _ => Err(self.unexpected_response_error()),
             }
@@ -711,9 +750,15 @@ impl PeerCalls for SimPeerClient {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<SnapshotPieces, PeerError>> {
         Box::pin(async move {
-            let to = self.resolve_node(node)?;
-            let reply =
-                self.call_host(to, lane_number(Lane::Request), SimRequest::Snapshot(body), timeout).await?;
+            let to = self.host_index_for_node(node)?;
+            let reply = self
+                .send_rpc_to_simulated_host(
+                    to,
+                    connection_type_number(Lane::Request),
+                    SimRequest::Snapshot(body),
+                    timeout,
+                )
+                .await?;
             let Reply::Pieces(pieces) = reply else { return Err(self.unexpected_response_error()) };
 
             let net = Arc::clone(&self.net);
@@ -721,7 +766,8 @@ impl PeerCalls for SimPeerClient {
             let stream = futures::stream::iter(pieces).then(move |piece| {
                 let net = Arc::clone(&net);
                 async move {
-                    // Deliver one piece every 10 ms, as long as the nodes stay connected.
+                    // Deliver one message of the snapshot stream every 10 ms, as long as the nodes
+                    // stay connected.
                     tokio::time::sleep(Duration::from_millis(10)).await;
                     if net.are_connected(to, from) {
                         return Ok(piece);
@@ -745,7 +791,7 @@ impl PeerCalls for SimPeerClient {
         _idle_timeout: Duration,
     ) -> Arc<dyn SeriesSource> {
         for node in nodes {
-            let Ok(to) = self.resolve_node(*node) else { continue };
+            let Ok(to) = self.host_index_for_node(*node) else { continue };
             if !self.net.are_connected(self.from, to) {
                 continue;
             }
@@ -767,7 +813,7 @@ impl PeerCalls for SimPeerClient {
     }
 }
 
-/// A source whose reads all fail, returned when no replica can be reached.
+/// A series source whose reads all fail, returned when no replica can be reached.
 struct UnreachableSource;
 
 fn unreachable_error<T>() -> Result<T, Failure> {

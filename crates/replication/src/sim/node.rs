@@ -174,12 +174,12 @@ impl SimNode {
             self.port += 1;
         }
         let address = node_address(self.index, self.port);
-        net.begin_incarnation(self.index, &address);
+        net.register_node_start(self.index, &address);
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let entered = runtime.enter();
-        let parts = self.build_node_parts(net, &runtime, address).map_err(|error| error.to_string())?;
+        let parts = self.build_node_components(net, &runtime, address).map_err(|error| error.to_string())?;
         parts.membership.skips_stale_check.store(self.trusts_disk, Ordering::Relaxed);
         membership::start_membership_task(&parts.membership);
         if let Some(counts) = &self.acknowledged_counts {
@@ -203,7 +203,7 @@ impl SimNode {
         Ok(())
     }
 
-    fn build_node_parts(
+    fn build_node_components(
         &mut self,
         net: &Arc<Net>,
         runtime: &Runtime,
@@ -257,11 +257,11 @@ impl SimNode {
 
         parts.context.log.stop_without_flushing();
         self.wal_files = match shutdown {
-            ShutdownKind::Kill => self.wal_files.after_kill(),
+            ShutdownKind::Kill => self.wal_files.simulate_process_kill(),
             ShutdownKind::PowerCut => {
                 let seed = self.rng.next_u64();
                 let surviving_quarters = self.rng.random_below(4);
-                self.wal_files.after_power_cut(seed, |random| random % 4 < surviving_quarters)
+                self.wal_files.simulate_power_cut(seed, |random| random % 4 < surviving_quarters)
             }
         };
         // Unflushed database writes exist only in memory, so both kinds of shutdown lose them.
@@ -276,9 +276,11 @@ impl SimNode {
     }
 
     /// Returns how often the node has detected a stale disk, over all incarnations.
-    pub(crate) fn stale_disk_detections(&self) -> u64 {
+    pub(crate) fn stale_disk_detection_count(&self) -> u64 {
         self.past_stale_disk_detections
-            + self.running_parts().map_or(0, |parts| parts.membership.stale_rebuilds.load(Ordering::Relaxed))
+            + self
+                .running_node_components()
+                .map_or(0, |parts| parts.membership.stale_rebuilds.load(Ordering::Relaxed))
     }
 
     /// Returns a copy of the node's disk. The node must be stopped.
@@ -345,8 +347,8 @@ impl SimNode {
         self.kv.write(batch).and_then(|()| self.kv.flush()).expect("an in-memory store is writable");
     }
 
-    /// Flips a bit in each database record of the column family `family`, except for the shard's
-    /// applied mark.
+    /// Flips a bit in each database record of the column family `family`, except for the record of
+    /// the shard's last applied log entry.
     pub(crate) fn corrupt_records(&self, family: Family) {
         for key in self.kv.list_keys(family).into_iter().filter(|key| key.len() > 5) {
             self.kv.corrupt_value(family, &key, |value| {
@@ -398,7 +400,7 @@ impl SimNode {
     /// Sets whether writes to the node's database fail for lack of disk space.
     pub(crate) fn set_disk_full(&mut self, full: bool) {
         self.is_disk_full = full;
-        self.kv.set_faults(Faults {
+        self.kv.set_injected_faults(Faults {
             disk_full: full,
             partial_writes: self.writes_half_batches(),
             ..Faults::default()
@@ -412,7 +414,7 @@ impl SimNode {
 
     /// Returns the number of database batches that were rejected for lack of space.
     pub(crate) fn rejected_batch_count(&self) -> u64 {
-        self.kv.rejected_batches()
+        self.kv.rejected_batch_count()
     }
 
     #[cfg(feature = "seeded_bugs")]
@@ -430,7 +432,7 @@ impl SimNode {
         self.clock.wall_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
-    pub(crate) fn running_parts(&self) -> Option<&Arc<NodeParts>> {
+    pub(crate) fn running_node_components(&self) -> Option<&Arc<NodeParts>> {
         self.incarnation.as_ref().map(|incarnation| &incarnation.parts)
     }
 
@@ -444,12 +446,12 @@ impl SimNode {
 
     /// Returns the node's id while it is running.
     pub(crate) fn node_id(&self) -> Option<NodeId> {
-        self.running_parts().map(|parts| parts.context.node)
+        self.running_node_components().map(|parts| parts.context.node)
     }
 
     /// Whether the node's WAL has failed permanently.
     pub(crate) fn has_wal_failed(&self) -> bool {
-        self.running_parts().is_some_and(|parts| parts.context.log.fatal_error().is_some())
+        self.running_node_components().is_some_and(|parts| parts.context.log.fatal_error().is_some())
     }
 
     /// Spawns `work` on the node's runtime, if the node is running.
@@ -460,7 +462,7 @@ impl SimNode {
     }
 
     /// Advances the node by `tick` milliseconds of simulated time, ending at `now`.
-    pub(crate) fn run_tick(&mut self, now: u64, tick: u64) {
+    pub(crate) fn advance_simulated_time(&mut self, now: u64, tick: u64) {
         self.clock.wall_ms.fetch_add(tick as i64 * self.clock_drift.wall / 100, Ordering::Relaxed);
         self.monotonic_remainder += tick * self.clock_drift.monotonic;
         let mut elapsed_ms = self.monotonic_remainder / 100;
@@ -549,6 +551,6 @@ pub(crate) fn node_config(
             cache_bytes: 16 << 10,
             ..storage::log::LogConfig::default()
         },
-        ..crate::node_test::test_config(dir)
+        ..crate::node_test::replication_config_for_tests(dir)
     }
 }

@@ -4,7 +4,7 @@ use model::{NodeId, ReplicaId, ShardId};
 
 use super::node::{ShutdownKind, SimNode};
 use super::world::World;
-use crate::meta::{Cluster, set_settings};
+use crate::meta::{Cluster, replace_cluster_settings};
 use crate::node::moves;
 use crate::raft::group::Group;
 
@@ -56,8 +56,11 @@ impl Victim {
 const SHARD: ShardId = ShardId(1);
 
 impl World {
-    fn cluster_states(&self) -> Vec<std::sync::Arc<Cluster>> {
-        self.nodes.iter().filter_map(|node| node.running_parts()?.context.cluster.load_full()).collect()
+    fn cluster_state_of_each_node(&self) -> Vec<std::sync::Arc<Cluster>> {
+        self.nodes
+            .iter()
+            .filter_map(|node| node.running_node_components()?.context.cluster.load_full())
+            .collect()
     }
 
     /// Returns the replica of the test shard on `node`, according to the meta state of any node.
@@ -66,7 +69,7 @@ impl World {
             let replicas = cluster.replicas_on(node).into_iter();
             replicas.filter(|(shard, ..)| *shard == SHARD).map(|(_, replica, _)| replica).next()
         };
-        self.cluster_states().iter().find_map(|cluster| find_replica(cluster))
+        self.cluster_state_of_each_node().iter().find_map(|cluster| find_replica(cluster))
     }
 
     /// Whether `predicate` holds for the Raft group on a leader of the test shard.
@@ -74,7 +77,7 @@ impl World {
         let groups = self
             .nodes
             .iter()
-            .filter_map(SimNode::running_parts)
+            .filter_map(SimNode::running_node_components)
             .flat_map(|parts| parts.context.running_shards());
         let mut led =
             groups.into_iter().filter(|(shard, group)| *shard == SHARD && group.leader_term().is_some());
@@ -85,7 +88,8 @@ impl World {
     /// `step`.
     fn has_move_reached_step(&self, step: MoveStep, old: ReplicaId, from: usize, to: NodeId) -> bool {
         let Some(new) = self.replica_on_node(to) else { return false };
-        let is_unregistered = self.cluster_states().iter().any(|cluster| cluster.is_replica_removed(old));
+        let is_unregistered =
+            self.cluster_state_of_each_node().iter().any(|cluster| cluster.is_replica_removed(old));
         match step {
             MoveStep::Recorded => true,
             MoveStep::NewReplicaJoined => {
@@ -98,7 +102,7 @@ impl World {
                 is_unregistered || self.shard_leader_satisfies(|group| group.has_removed_replica(old.0))
             }
             MoveStep::OldReplicaUnregistered => is_unregistered,
-            MoveStep::OldDataDeleted => self.nodes[from].running_parts().is_some_and(|parts| {
+            MoveStep::OldDataDeleted => self.nodes[from].running_node_components().is_some_and(|parts| {
                 is_unregistered
                     && parts.context.store.local_replica_id(SHARD).is_ok_and(|replica| replica.is_none())
             }),
@@ -107,14 +111,14 @@ impl World {
 
     /// Moves the leading replica to the fourth node, and cuts the power of `victim` once the move
     /// has reached `step`. Fails unless the move completes and every sample is stored exactly once.
-    pub(super) fn crash_while_moving(&mut self, step: MoveStep, victim: Victim) -> Result<(), String> {
+    pub(super) fn crash_during_replica_move(&mut self, step: MoveStep, victim: Victim) -> Result<(), String> {
         self.bootstrap_cluster()?;
         self.start_node(3)?;
-        self.settle_and_verify()?;
-        self.run_with_clients(3000)?;
+        self.await_convergence_and_verify_samples()?;
+        self.simulate_with_client_traffic(3000)?;
 
         let leads_shard = |node: &SimNode| {
-            let parts = node.running_parts()?;
+            let parts = node.running_node_components()?;
             let shards = parts.context.running_shards();
             shards
                 .iter()
@@ -127,7 +131,8 @@ impl World {
         };
         let old = self.replica_on_node(source).ok_or("the source node has no replica")?;
 
-        let parts = self.nodes[from].running_parts().cloned().ok_or("the source node has stopped")?;
+        let parts =
+            self.nodes[from].running_node_components().cloned().ok_or("the source node has stopped")?;
         self.nodes[from].spawn_on_runtime(async move {
             let moved =
                 moves::move_replica(&parts.local, SHARD, &source.to_string(), &target.to_string()).await;
@@ -138,7 +143,7 @@ impl World {
         })?;
 
         let leads_meta = |node: &SimNode| {
-            let meta = node.running_parts()?.context.meta.load_full()?;
+            let meta = node.running_node_components()?.context.meta.load_full()?;
             meta.leader_term().map(|_| node.index)
         };
         let victims = match victim {
@@ -152,7 +157,7 @@ impl World {
         for node_index in &victims {
             self.nodes[*node_index].kill_or_cut_power(&net, ShutdownKind::PowerCut);
         }
-        self.run_with_clients(500)?;
+        self.simulate_with_client_traffic(500)?;
         for node_index in victims {
             self.start_node(node_index)?;
         }
@@ -160,8 +165,9 @@ impl World {
         self.wait_until("the move completes", |world| {
             world.has_move_reached_step(MoveStep::OldDataDeleted, old, from, target)
         })?;
-        self.settle_and_verify()?;
-        let replica_count = self.cluster_states().first().map_or(0, |cluster| cluster.replicas[&SHARD].len());
+        self.await_convergence_and_verify_samples()?;
+        let replica_count =
+            self.cluster_state_of_each_node().first().map_or(0, |cluster| cluster.replicas[&SHARD].len());
         if replica_count == 3 { Ok(()) } else { Err(format!("{replica_count} replicas instead of 3")) }
     }
 
@@ -170,29 +176,31 @@ impl World {
     pub(super) fn lose_node_with_replica(&mut self, in_maintenance: bool) -> Result<(), String> {
         self.bootstrap_cluster()?;
         self.start_node(3)?;
-        self.settle_and_verify()?;
+        self.await_convergence_and_verify_samples()?;
 
         if in_maintenance {
-            let parts = self.nodes[1].running_parts().cloned().ok_or("the node has stopped")?;
+            let parts = self.nodes[1].running_node_components().cloned().ok_or("the node has stopped")?;
             self.nodes[1].spawn_on_runtime(async move {
                 let cluster = parts.context.cluster_state().expect("the node is a cluster member");
                 let until = [("maintenance-until".to_owned(), "2100-01-01T00:00:00Z".to_owned())];
                 let settings = cluster.settings_with_changes(&until).expect("the timestamp is valid");
-                let committed =
-                    parts.context.commit_command(&set_settings(&cluster.settings, &settings)).await;
+                let committed = parts
+                    .context
+                    .commit_meta_command(&replace_cluster_settings(&cluster.settings, &settings))
+                    .await;
                 assert!(
                     committed.is_ok_and(|committed| committed),
                     "a setting can be changed without faults"
                 );
             });
-            self.run_with_clients(2000)?;
+            self.simulate_with_client_traffic(2000)?;
         }
 
         let net = self.net.clone();
         self.nodes[2].kill_or_cut_power(&net, ShutdownKind::PowerCut);
         let target = self.nodes[3].node_id().ok_or("the fourth node has stopped")?;
         if in_maintenance {
-            self.run_with_clients(20_000)?;
+            self.simulate_with_client_traffic(20_000)?;
             return if self.replica_on_node(target).is_none() {
                 Ok(())
             } else {
@@ -207,6 +215,6 @@ impl World {
 
         // The returning node has lost its replica, and may be assigned a new one.
         self.start_node(2)?;
-        self.settle_and_verify()
+        self.await_convergence_and_verify_samples()
     }
 }

@@ -14,7 +14,7 @@ use crate::shard::leader::fence_all_shards;
 impl World {
     /// Whether any shard's log has an entry in a format that the previous version does not support.
     fn has_new_format_entries(&self) -> bool {
-        let parts = self.nodes.iter().filter_map(SimNode::running_parts);
+        let parts = self.nodes.iter().filter_map(SimNode::running_node_components);
         let mut groups = parts.flat_map(|parts| {
             let log = Arc::clone(&parts.context.log);
             parts.context.running_shards().into_iter().map(move |(_, group)| (Arc::clone(&log), group.id))
@@ -30,8 +30,8 @@ impl World {
 
     /// Makes a node commit a fence and request a replica move to a node that already has a replica.
     /// Returns the response to the move.
-    fn try_fence_and_move(&mut self) -> Result<String, String> {
-        let parts = self.nodes[0].running_parts().cloned().ok_or("the node has stopped")?;
+    fn fence_shards_and_request_replica_move(&mut self) -> Result<String, String> {
+        let parts = self.nodes[0].running_node_components().cloned().ok_or("the node has stopped")?;
         let response: Arc<Mutex<Option<String>>> = Arc::default();
         let response_slot = Arc::clone(&response);
         self.nodes[0].spawn_on_runtime(async move {
@@ -55,33 +55,35 @@ impl World {
             self.nodes[node_index].set_previous_version(true);
         }
         self.bootstrap_cluster()?;
-        self.settle_and_verify()?;
+        self.await_convergence_and_verify_samples()?;
 
         let net = self.net.clone();
         for node_index in [1, 2] {
-            let response = self.try_fence_and_move()?;
+            let response = self.fence_shards_and_request_replica_move()?;
             if !response.contains("once all nodes run this version") || self.has_new_format_entries() {
                 return Err(format!("a new feature was used before all members support it: {response}"));
             }
 
-            self.run_with_clients(2000)?;
+            self.simulate_with_client_traffic(2000)?;
             self.nodes[node_index].kill_or_cut_power(&net, ShutdownKind::Kill);
             self.nodes[node_index].set_previous_version(false);
             self.start_node(node_index)?;
-            self.settle_and_verify()?;
+            self.await_convergence_and_verify_samples()?;
         }
 
         self.wait_until("all members report support for the new format", |world| {
-            let clusters =
-                world.nodes.iter().filter_map(|node| node.running_parts()?.context.cluster.load_full());
+            let clusters = world
+                .nodes
+                .iter()
+                .filter_map(|node| node.running_node_components()?.context.cluster.load_full());
             clusters.into_iter().all(|cluster| cluster.supports_replica_moves())
         })?;
-        let response = self.try_fence_and_move()?;
+        let response = self.fence_shards_and_request_replica_move()?;
         if !response.contains("has a replica") || !self.has_new_format_entries() {
             return Err(format!(
                 "the new features are not used although all members support them: {response}"
             ));
         }
-        self.settle_and_verify()
+        self.await_convergence_and_verify_samples()
     }
 }

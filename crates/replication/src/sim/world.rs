@@ -27,7 +27,7 @@ use crate::messages::Request;
 use crate::meta::Cluster;
 use crate::node::moves;
 use crate::shard::ShardState;
-use crate::shard::leader::execute_on_leader;
+use crate::shard::leader::route_request_to_shard_leader;
 
 /// The duration of one tick in milliseconds.
 pub(crate) const TICK_MS: u64 = 5;
@@ -251,12 +251,12 @@ impl World {
 
     /// Runs the simulation from cluster bootstrap through the fault phase to the final checks.
     /// Returns how often each kind of event occurred.
-    pub(crate) fn run(&mut self) -> Result<BTreeMap<&'static str, u64>, String> {
+    pub(crate) fn run_simulation(&mut self) -> Result<BTreeMap<&'static str, u64>, String> {
         self.bootstrap_cluster()?;
         self.run_fault_phase()?;
         self.heal_all_faults()?;
-        self.settle_and_verify()?;
-        self.expect_no_corruption()?;
+        self.await_convergence_and_verify_samples()?;
+        self.ensure_no_corruption_reported()?;
 
         // Cut the power of all nodes at once: acknowledged writes must be durable on every disk
         // that confirmed them.
@@ -266,10 +266,10 @@ impl World {
         for node_index in 0..self.nodes.len() {
             self.start_node(node_index)?;
         }
-        self.settle_and_verify()?;
+        self.await_convergence_and_verify_samples()?;
 
         let mut event_counts = std::mem::take(&mut self.event_counts);
-        event_counts.extend(self.net.event_counts());
+        event_counts.extend(self.net.network_event_counts());
         event_counts.insert("writes acknowledged", self.history.acked);
         event_counts.insert("writes with an unknown outcome", self.history.unknown);
         event_counts.insert("reads checked", self.history.reads);
@@ -281,11 +281,11 @@ impl World {
         let compared = self
             .nodes
             .iter()
-            .filter_map(SimNode::running_parts)
+            .filter_map(SimNode::running_node_components)
             .map(|parts| parts.context.metrics.compared_replicas.get());
         event_counts.insert("replicas compared", compared.sum());
 
-        let stale_disks: u64 = self.nodes.iter().map(SimNode::stale_disk_detections).sum();
+        let stale_disks: u64 = self.nodes.iter().map(SimNode::stale_disk_detection_count).sum();
         event_counts.insert("stale disks detected", stale_disks);
         if stale_disks > 0 && !matches!(self.backup, Some((_, None))) {
             return Err("I1: a node detected a stale disk although no backup was restored".to_owned());
@@ -294,12 +294,12 @@ impl World {
         if self
             .nodes
             .iter()
-            .filter_map(SimNode::running_parts)
+            .filter_map(SimNode::running_node_components)
             .any(|parts| parts.context.metrics.differing_replicas.get() != 0)
         {
             return Err("I7: identical replicas were reported as diverged".to_owned());
         }
-        self.expect_no_corruption()?;
+        self.ensure_no_corruption_reported()?;
         Ok(event_counts)
     }
 
@@ -332,7 +332,7 @@ impl World {
     pub(super) fn bootstrap_cluster(&mut self) -> CheckResult {
         for node_index in 0..self.options.bootstrap_expect {
             let delay = self.rng.random_between(0, 300);
-            self.run_with_clients(delay)?;
+            self.simulate_with_client_traffic(delay)?;
             self.start_node(node_index)?;
         }
 
@@ -350,7 +350,7 @@ impl World {
         })?;
         let ids: Vec<_> = members
             .filter_map(|node_index| {
-                Some(self.nodes[node_index].running_parts()?.context.identity.load().cluster_id)
+                Some(self.nodes[node_index].running_node_components()?.context.identity.load().cluster_id)
             })
             .collect();
         if ids.iter().any(|id| *id != ids[0]) {
@@ -388,13 +388,13 @@ impl World {
             .rng
             .random_between(min_interval, max_interval)
             .min(until.saturating_sub(self.now).max(TICK_MS));
-        self.run_with_clients(delay)?;
+        self.simulate_with_client_traffic(delay)?;
 
         let mut rng = Rng::new(self.rng.next_u64());
         if let Some(kind) = rng.choose_random(&self.options.fault_kinds) {
             let line = format!("{} fault {}", self.now, kind.name());
             super::log::log_sim_event(&line);
-            self.net.append_trace(&line);
+            self.net.append_to_event_trace(&line);
             inject_fault(self, kind, &mut rng);
         }
         Ok(())
@@ -404,11 +404,11 @@ impl World {
         *self.event_counts.entry(kind.name()).or_default() += 1;
     }
 
-    pub(crate) fn schedule_action(&mut self, delay_ms: u64, action: FaultAction) {
+    pub(crate) fn schedule_fault_action(&mut self, delay_ms: u64, action: FaultAction) {
         self.scheduled_actions.push(ScheduledAction { due_at: self.now + delay_ms, action });
     }
 
-    fn run_due_actions(&mut self) -> CheckResult {
+    fn run_due_fault_actions(&mut self) -> CheckResult {
         let now = self.now;
         let due: Vec<(u64, usize, u64)> =
             self.pending_stops.iter().filter(|(at, ..)| *at <= now).copied().collect();
@@ -416,7 +416,7 @@ impl World {
         for (_, node_index, downtime_ms) in due {
             if self.nodes[node_index].incarnation.is_some() {
                 self.nodes[node_index].kill_or_cut_power(&self.net, ShutdownKind::Kill);
-                self.schedule_action(downtime_ms, FaultAction::Start(node_index));
+                self.schedule_fault_action(downtime_ms, FaultAction::Start(node_index));
             }
         }
 
@@ -436,19 +436,19 @@ impl World {
             FaultAction::Start(node_index) => return self.start_node(node_index),
             FaultAction::Unfreeze(node_index) => {
                 self.nodes[node_index].frozen = false;
-                self.net.set_frozen(node_index, false);
+                self.net.set_node_frozen(node_index, false);
             }
             FaultAction::HealPartition(links) => {
-                links.iter().for_each(|(from, to)| self.net.set_partitioned(*from, *to, false))
+                links.iter().for_each(|(from, to)| self.net.set_link_partitioned(*from, *to, false))
             }
-            FaultAction::RestoreNetworkSpeed => self.net.set_extra_delay(None),
+            FaultAction::RestoreNetworkSpeed => self.net.set_extra_packet_delay(None),
             FaultAction::FreeDiskSpace(node_index) => self.nodes[node_index].set_disk_full(false),
             FaultAction::HealDisk(node_index) => {
                 self.nodes[node_index].heal_disk();
                 if self.nodes[node_index].has_wal_failed() {
                     *self.event_counts.entry("failed WALs").or_default() += 1;
                     self.nodes[node_index].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
-                    self.schedule_action(500, FaultAction::Start(node_index));
+                    self.schedule_fault_action(500, FaultAction::Start(node_index));
                 }
             }
             FaultAction::ResetClockRates(node_index) => {
@@ -485,7 +485,7 @@ impl World {
         self.net.heal_faults();
 
         for node_index in 0..self.nodes.len() {
-            self.net.set_frozen(node_index, false);
+            self.net.set_node_frozen(node_index, false);
             let node = &mut self.nodes[node_index];
             node.frozen = false;
             node.heal_disk();
@@ -501,7 +501,7 @@ impl World {
             }
         }
 
-        self.net.append_trace(&format!("{} healed", self.now));
+        self.net.append_to_event_trace(&format!("{} healed", self.now));
         Ok(())
     }
 
@@ -516,7 +516,7 @@ impl World {
     /// Waits for the cluster to converge without faults, and verifies it: all nodes are ready, all
     /// pending and new writes are acknowledged, all replicas are equal, and every node returns
     /// every sample exactly once.
-    pub(super) fn settle_and_verify(&mut self) -> CheckResult {
+    pub(super) fn await_convergence_and_verify_samples(&mut self) -> CheckResult {
         let count = self.nodes.len();
         self.wait_until("all nodes are ready", |world| {
             (0..count).all(|node_index| world.is_node_ready(node_index))
@@ -550,7 +550,7 @@ impl World {
         }
 
         for node in &self.nodes {
-            let Some(parts) = node.running_parts() else { continue };
+            let Some(parts) = node.running_node_components() else { continue };
             for (shard, handle) in parts.local.ready_shards() {
                 if self.is_leaving_or_removed(ReplicaId(handle.group.id.0)) {
                     continue;
@@ -560,12 +560,14 @@ impl World {
                     .map_err(|error| format!("a replica cannot be read: {error}"))?;
                 let sent = self.history.sent_sample_count(shard);
                 let time_and_count = (self.now, samples.len());
-                self.history.check_read(shard, self.now, self.now, &samples).map_err(|violation| {
-                    format!(
-                        "{violation}: replica of shard {shard} on node {} at {time_and_count:?}",
-                        node.index
-                    )
-                })?;
+                self.history.verify_read_against_history(shard, self.now, self.now, &samples).map_err(
+                    |violation| {
+                        format!(
+                            "{violation}: replica of shard {shard} on node {} at {time_and_count:?}",
+                            node.index
+                        )
+                    },
+                )?;
                 if samples.len() != sent {
                     return Err(format!(
                         "I1 lost: {} of {sent} samples of shard {shard} on node {}",
@@ -580,7 +582,8 @@ impl World {
 
     /// Whether the meta state of any node lists the replica as leaving or removed.
     fn is_leaving_or_removed(&self, replica: ReplicaId) -> bool {
-        let clusters = self.nodes.iter().filter_map(|node| node.running_parts()?.context.cluster.load_full());
+        let clusters =
+            self.nodes.iter().filter_map(|node| node.running_node_components()?.context.cluster.load_full());
         let is_leaving = |cluster: &Cluster| {
             let placed = cluster.replicas.values().find_map(|replicas| replicas.get(&replica));
             placed.is_some_and(|placed| placed.leaving) || cluster.is_replica_removed(replica)
@@ -589,10 +592,10 @@ impl World {
     }
 
     /// Whether every shard has replicas, and all of them are ready with the same applied index and
-    /// state hash (I7).
+    /// state hash.
     fn are_replicas_equal(&mut self) -> bool {
         let mut by_shard: BTreeMap<ShardId, Vec<(u64, u64)>> = BTreeMap::new();
-        for parts in self.nodes.iter().filter_map(SimNode::running_parts) {
+        for parts in self.nodes.iter().filter_map(SimNode::running_node_components) {
             for (shard, state) in &*parts.local.shards.read() {
                 let ShardState::Ready(handle) = state else { return false };
                 let (index, hash) = handle.shard.state_hash();
@@ -607,10 +610,10 @@ impl World {
     /// `retry_id`.
     fn send_write(&mut self, shard: ShardId, client: usize, retry_id: Option<u64>) {
         let width = self.options.series_per_write;
-        let write = retry_id.unwrap_or_else(|| self.history.begin_write(shard, client, width));
+        let write = retry_id.unwrap_or_else(|| self.history.record_write_start(shard, client, width));
         let Some(pending) = self.history.unacknowledged.get_mut(&write) else { return };
         pending.is_in_flight = true;
-        let batch = pending.to_batch();
+        let batch = pending.to_shard_batch();
         let shard = pending.shard;
 
         let is_sent = self.start_client_call(None, Some(write), move |parts| async move {
@@ -620,7 +623,7 @@ impl World {
             ClientResponse::Write(write, written.is_ok())
         });
         if !is_sent {
-            self.history.record_unknown_outcome(write);
+            self.history.record_unknown_write_outcome(write);
         }
     }
 
@@ -647,7 +650,7 @@ impl World {
         let node_index =
             node_index.unwrap_or_else(|| self.rng.random_below(self.nodes.len() as u64) as usize);
         let node = &self.nodes[node_index];
-        let Some(parts) = node.running_parts() else { return false };
+        let Some(parts) = node.running_node_components() else { return false };
 
         self.last_call_id += 1;
         let call_id = self.last_call_id;
@@ -663,19 +666,19 @@ impl World {
     }
 
     /// Processes the responses to clients, and drops the calls whose node has stopped or restarted.
-    fn process_responses(&mut self) -> CheckResult {
+    fn record_client_responses(&mut self) -> CheckResult {
         let responses = std::mem::take(&mut *self.responses.lock());
         for (call_id, response) in responses {
             self.calls_in_flight.remove(&call_id);
             match response {
                 ClientResponse::Write(write, true) => {
-                    self.net.append_trace(&format!("{} acknowledged {write}", self.now));
-                    self.history.record_ack(write, self.now);
+                    self.net.append_to_event_trace(&format!("{} acknowledged {write}", self.now));
+                    self.history.record_write_acknowledgement(write, self.now);
                 }
-                ClientResponse::Write(write, false) => self.history.record_unknown_outcome(write),
+                ClientResponse::Write(write, false) => self.history.record_unknown_write_outcome(write),
                 ClientResponse::Read { shard, began, samples: Some(samples) } => {
-                    self.net.append_trace(&format!("{} read {shard}: {}", self.now, samples.len()));
-                    self.history.check_read(shard, began, self.now, &samples)?;
+                    self.net.append_to_event_trace(&format!("{} read {shard}: {}", self.now, samples.len()));
+                    self.history.verify_read_against_history(shard, began, self.now, &samples)?;
                 }
                 ClientResponse::Read { samples: None, .. } => {}
             }
@@ -693,7 +696,7 @@ impl World {
         for (call_id, write) in lost_calls {
             self.calls_in_flight.remove(&call_id);
             if let Some(write) = write {
-                self.history.record_unknown_outcome(write);
+                self.history.record_unknown_write_outcome(write);
             }
         }
         Ok(())
@@ -731,7 +734,7 @@ impl World {
     }
 
     /// Advances the network and all nodes by one tick, then checks the invariants.
-    fn tick_and_check(&mut self) -> CheckResult {
+    fn tick_and_check_invariants(&mut self) -> CheckResult {
         self.now += TICK_MS;
         self.net.deliver_due_packets(self.now);
         if let Some(vote) = self.net.take_captured_vote() {
@@ -740,13 +743,13 @@ impl World {
         }
 
         for node in &mut self.nodes {
-            node.run_tick(self.now, TICK_MS);
+            node.advance_simulated_time(self.now, TICK_MS);
         }
-        self.process_responses()?;
+        self.record_client_responses()?;
 
-        self.acknowledged_counts.lock().check_invariant()?;
+        self.acknowledged_counts.lock().check_lease_invariant()?;
         for node in &self.nodes {
-            if let Some(parts) = node.running_parts().filter(|_| !self.skip_tick_checks) {
+            if let Some(parts) = node.running_node_components().filter(|_| !self.skip_tick_checks) {
                 self.checker.check_node_invariants(node.index, node.start_count, parts)?;
                 if let Some(cluster) =
                     parts.context.cluster.load().as_ref().filter(|_| self.options.has_zones)
@@ -755,14 +758,14 @@ impl World {
                 }
             }
         }
-        self.net.take_violations().into_iter().next().map_or(Ok(()), Err)
+        self.net.take_invariant_violations().into_iter().next().map_or(Ok(()), Err)
     }
 
-    pub(super) fn run_with_clients(&mut self, ms: u64) -> CheckResult {
+    pub(super) fn simulate_with_client_traffic(&mut self, ms: u64) -> CheckResult {
         let until = self.now + ms;
         while self.now < until {
-            self.tick_and_check()?;
-            self.run_due_actions()?;
+            self.tick_and_check_invariants()?;
+            self.run_due_fault_actions()?;
             if self.nodes.iter().any(|node| node.start_count > 0) {
                 self.issue_client_requests();
             }
@@ -796,7 +799,7 @@ impl World {
                 ));
             }
 
-            self.tick_and_check()?;
+            self.tick_and_check_invariants()?;
             on_tick(self);
             let retryable = self.history.unacknowledged.iter().find(|(_, write)| !write.is_in_flight);
             if let Some((write, shard)) = retryable.map(|(id, write)| (*id, write.shard)) {
@@ -807,9 +810,9 @@ impl World {
     }
 
     /// Returns the index of a random node that leads any group.
-    pub(crate) fn random_leader(&mut self) -> Option<usize> {
+    pub(crate) fn random_raft_leader_node(&mut self) -> Option<usize> {
         let leads = |node: &&SimNode| {
-            node.running_parts().is_some_and(|parts| {
+            node.running_node_components().is_some_and(|parts| {
                 parts.context.groups.read().values().any(|group| group.leader_term().is_some())
             })
         };
@@ -822,20 +825,23 @@ impl World {
     pub(crate) fn request_leadership_transfer(&mut self, via: usize, to: usize) {
         let Some(to) = self.nodes[to].node_id() else { return };
         let shard = ShardId(1 + self.rng.random_below(self.options.shards.into()) as u32);
-        let Some(parts) = self.nodes[via].running_parts().cloned() else { return };
+        let Some(parts) = self.nodes[via].running_node_components().cloned() else { return };
         self.nodes[via].spawn_on_runtime(async move {
             // Ignore the result, because a leadership transfer may fail for many legitimate reasons
             // during faults.
-            let _ =
-                execute_on_leader(&parts.local, shard, &Request::TransferLeader { shard, to: NodeId(to.0) })
-                    .await;
+            let _ = route_request_to_shard_leader(
+                &parts.local,
+                shard,
+                &Request::TransferLeader { shard, to: NodeId(to.0) },
+            )
+            .await;
         });
     }
 
     /// Requests, through the node `via`, that a random replica move to a node in the same zone that
     /// has no replica of the shard. The cluster rejects impossible moves.
     pub(crate) fn request_replica_move(&mut self, via: usize, rng: &mut Rng) {
-        let Some(parts) = self.nodes[via].running_parts().cloned() else { return };
+        let Some(parts) = self.nodes[via].running_node_components().cloned() else { return };
         let Some(cluster) = parts.context.cluster.load_full() else { return };
         let shard = ShardId(1 + rng.random_below(self.options.shards.into()) as u32);
         let replica_nodes: Vec<NodeId> =
@@ -855,9 +861,9 @@ impl World {
 
     /// Requests, through the node `via`, that a node be drained, or undrained if it is drained
     /// already.
-    pub(crate) fn toggle_drain(&mut self, via: usize, node_index: usize) {
+    pub(crate) fn toggle_node_drain(&mut self, via: usize, node_index: usize) {
         let (Some(parts), Some(node)) =
-            (self.nodes[via].running_parts().cloned(), self.nodes[node_index].node_id())
+            (self.nodes[via].running_node_components().cloned(), self.nodes[node_index].node_id())
         else {
             return;
         };
@@ -868,10 +874,10 @@ impl World {
         });
     }
 
-    /// Flushes a node and purges all durable entries from its logs, even if a member still needs
-    /// them.
-    pub(crate) fn flush_and_purge(&mut self, node_index: usize) {
-        let Some(parts) = self.nodes[node_index].running_parts().cloned() else { return };
+    /// Flushes a node's shards and purges all durable entries from its Raft logs, even if another
+    /// replica still needs them.
+    pub(crate) fn flush_and_purge_raft_logs(&mut self, node_index: usize) {
+        let Some(parts) = self.nodes[node_index].running_node_components().cloned() else { return };
         self.nodes[node_index].spawn_on_runtime(async move {
             // The flush fails on a full disk, in which case the purge is skipped.
             if parts.local.flush_all_shards().is_err() {

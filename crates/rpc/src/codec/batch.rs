@@ -39,13 +39,14 @@ const IGNORES_WINDOW: u8 = 64;
 /// flag needs a new encoding version.
 const DELTA: u8 = 128;
 
-/// The flag that marks a relayed batch. It is set in addition to bit 0 in the flags byte of each
-/// run of series that have an HA replica. Older nodes only compare that byte with 0.
+/// The flag that marks a batch in which a relay combined the series of several HA replicas. It is
+/// set in addition to bit 0 in the flags byte of each run of series that have an HA replica. Older
+/// nodes only compare that byte with 0.
 const RELAYED: u8 = 2;
 
 /// Returns the number that represents the write origin `origin` on the wire. It is sent separately
 /// from the encoded batch.
-pub(crate) fn encode_origin(origin: WriteOrigin) -> u32 {
+pub(crate) fn encode_write_origin(origin: WriteOrigin) -> u32 {
     match origin {
         WriteOrigin::External => 0,
         WriteOrigin::Rule => 1,
@@ -56,9 +57,9 @@ pub(crate) fn encode_origin(origin: WriteOrigin) -> u32 {
 
 /// Decodes the number that represents a write origin on the wire. An unknown number, sent by a
 /// newer node, counts as external.
-pub(crate) fn decode_origin(number: u32) -> WriteOrigin {
+pub(crate) fn decode_write_origin(number: u32) -> WriteOrigin {
     let known = [WriteOrigin::Rule, WriteOrigin::Scrape, WriteOrigin::Import];
-    known.into_iter().find(|origin| encode_origin(*origin) == number).unwrap_or_default()
+    known.into_iter().find(|origin| encode_write_origin(*origin) == number).unwrap_or_default()
 }
 
 /// Encodes a write batch for sending to a peer. The batch's origin is not included.
@@ -209,7 +210,7 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     }
 
     decode_series(&mut bytes, &mut batch)?;
-    let (floats, histograms) = decode_series_ends(&mut bytes, &mut batch)?;
+    let (floats, histograms) = decode_series_end_offsets(&mut bytes, &mut batch)?;
     if flags & UNTRACKED != 0 {
         batch.untracked = bytes.read_slice(batch.series.len())?.iter().map(|&byte| byte != 0).collect();
     }
@@ -309,7 +310,7 @@ fn decode_series(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<
 
 /// Decodes `batch.ends`, the offsets at which each series' samples end. Returns the total numbers
 /// of floats and histograms.
-fn decode_series_ends(
+fn decode_series_end_offsets(
     bytes: &mut WireDecoder<'_>,
     batch: &mut ShardBatch,
 ) -> Result<(usize, usize), Malformed> {
@@ -332,7 +333,7 @@ pub(crate) fn decode_tenant(name: &str) -> Result<TenantId, Malformed> {
 }
 
 pub(crate) fn decode_labels(bytes: &[u8]) -> Result<Labels, Malformed> {
-    Labels::from_canonical(bytes).map_err(|_| Malformed("labels are not canonical"))
+    Labels::from_canonical_bytes(bytes).map_err(|_| Malformed("labels are not canonical"))
 }
 
 impl WireEncoder {

@@ -16,11 +16,11 @@ const UNKNOWN_REFS: u8 = 1;
 const WRONG_OWNER: u8 = 2;
 const NOT_LEADER: u8 = 3;
 const FAILED: u8 = 4;
-/// The tag of a write report with running totals. It is only sent in response to a batch of deltas,
-/// which older nodes do not send.
+/// The wire tag of a write report that includes the cumulative values computed from delta samples.
+/// It is only sent in response to a batch of delta samples, which older nodes do not send.
 const REPORT_WITH_TOTALS: u8 = 5;
-/// The tag of [`ShardWriteError::NotCovered`]. It is only sent in response to a batch of an HA
-/// pair, which older nodes do not send.
+/// The wire tag of [`ShardWriteError::NotCovered`] (an HA standby's sample is ahead of the active
+/// replica). It is only sent in response to a batch from an HA pair, which older nodes do not send.
 const NOT_COVERED: u8 = 6;
 /// The tag of a write report that describes an exceeded limit. It is only sent in a cluster with
 /// data format 3.
@@ -52,16 +52,16 @@ pub fn encode(response: &WriteResponse) -> Vec<u8> {
             out.write_byte(REPORT_WITH_LIMIT);
             out.write_bytes(text.as_bytes());
             encode_running_totals(&mut out, &report.totals);
-            encode_report(&mut out, report);
+            encode_shard_write_report(&mut out, report);
         }
         Ok(report) if report.totals.is_empty() => {
             out.write_byte(REPORT);
-            encode_report(&mut out, report);
+            encode_shard_write_report(&mut out, report);
         }
         Ok(report) => {
             out.write_byte(REPORT_WITH_TOTALS);
             encode_running_totals(&mut out, &report.totals);
-            encode_report(&mut out, report);
+            encode_shard_write_report(&mut out, report);
         }
         Err(ShardWriteError::NotLeader { leader }) => {
             out.write_byte(NOT_LEADER);
@@ -87,14 +87,15 @@ pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
     bytes.expect_version(VERSION)?;
 
     let response = match bytes.read_byte()? {
-        REPORT => Ok(decode_report(&mut bytes)?),
-        REPORT_WITH_TOTALS => {
-            Ok(ShardReport { totals: decode_running_totals(&mut bytes)?, ..decode_report(&mut bytes)? })
-        }
+        REPORT => Ok(decode_shard_write_report(&mut bytes)?),
+        REPORT_WITH_TOTALS => Ok(ShardReport {
+            totals: decode_running_totals(&mut bytes)?,
+            ..decode_shard_write_report(&mut bytes)?
+        }),
         REPORT_WITH_LIMIT => Ok(ShardReport {
             exceeded_limit: Some(String::from_utf8_lossy(bytes.read_bytes()?).into_owned()),
             totals: decode_running_totals(&mut bytes)?,
-            ..decode_report(&mut bytes)?
+            ..decode_shard_write_report(&mut bytes)?
         }),
         NOT_LEADER => {
             let leader = bytes.read_fixed_u64()?;
@@ -111,7 +112,7 @@ pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
     Ok(response)
 }
 
-fn encode_report(out: &mut WireEncoder, report: &ShardReport) {
+fn encode_shard_write_report(out: &mut WireEncoder, report: &ShardReport) {
     out.write_varint(report.incarnation);
     out.write_varint(report.refs.len() as u64);
     let mut previous_ref = 0;
@@ -141,7 +142,7 @@ fn encode_report(out: &mut WireEncoder, report: &ShardReport) {
     }
 }
 
-fn decode_report(bytes: &mut WireDecoder<'_>) -> Result<ShardReport, Malformed> {
+fn decode_shard_write_report(bytes: &mut WireDecoder<'_>) -> Result<ShardReport, Malformed> {
     let incarnation = bytes.read_varint()?;
     let count = bytes.read_count(1)?;
     let mut refs = Vec::with_capacity(count);

@@ -23,7 +23,7 @@ const MAX_RECORD_HISTOGRAMS: usize = 256;
 
 /// Appends one record of `data` to `out`, starting at sample `from`. Returns the first sample of
 /// the next record, or `None` at the end of the series.
-pub fn encode_record(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize> {
+pub fn encode_series_record(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize> {
     let mut to = data.timestamps.len().min(from + MAX_RECORD_SAMPLES);
     let first = data.histograms.partition_point(|(index, _)| (*index as usize) < from);
     let mut histograms = &data.histograms[first..];
@@ -84,10 +84,10 @@ pub fn encode_record(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Optio
     (!is_last).then_some(to)
 }
 
-/// Decodes records from the front of `part` into `data`. Returns `true` when the series is
-/// complete, or `false` when the part is exhausted and the series continues in the next part.
-/// `is_continuation` indicates that `data` already holds the start of the series.
-pub fn decode_records(
+/// Decodes the samples of one series from the front of `part`, one message of a streamed response,
+/// into `data`. Returns `true` when the series is complete, or `false` when it continues in the
+/// next message. `is_continuation` indicates that `data` already holds the start of the series.
+pub fn decode_series_records(
     part: &mut &[u8],
     is_continuation: bool,
     data: &mut SeriesData,
@@ -107,7 +107,7 @@ pub fn decode_records(
             is_continuation = true;
         }
 
-        decode_record(&mut bytes, flags, data)?;
+        decode_series_record(&mut bytes, flags, data)?;
         *part = bytes.0;
         if flags & LAST_RECORD != 0 {
             return Ok(true);
@@ -116,7 +116,11 @@ pub fn decode_records(
     Ok(false)
 }
 
-fn decode_record(bytes: &mut WireDecoder<'_>, flags: u8, data: &mut SeriesData) -> Result<(), Malformed> {
+fn decode_series_record(
+    bytes: &mut WireDecoder<'_>,
+    flags: u8,
+    data: &mut SeriesData,
+) -> Result<(), Malformed> {
     let from = data.timestamps.len();
     let count = bytes.read_count(2)?;
     let mut timestamp = 0_i64;

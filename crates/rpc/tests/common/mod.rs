@@ -51,7 +51,7 @@ impl Drop for CountOnDrop {
 }
 
 impl PeerService for EchoService {
-    fn check_admission(&self, from: NodeId, _kind: AdmissionKind) -> Result<(), Failure> {
+    fn authorize_peer_call(&self, from: NodeId, _kind: AdmissionKind) -> Result<(), Failure> {
         if from.0 == self.removed_node.load(Ordering::SeqCst) {
             return Err(Failure::unavailable("it was removed", Duration::from_secs(1)));
         }
@@ -99,7 +99,7 @@ impl PeerService for EchoService {
         })
     }
 
-    fn read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
+    fn raft_read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
         let index = |shard: ShardId| match shard.0 {
             1 => Ok(LogIndex(1234)),
             2 => Err(ReadRejection::NotLeader(None)),
@@ -127,7 +127,11 @@ impl PeerService for EchoService {
 
     /// Responds with the fragment's bytes reversed. `large` gets a response above the message size
     /// limit. `sleep` never completes, and its cancellation is counted.
-    fn evaluate_fragment(&self, _from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn evaluate_query_fragment(
+        &self,
+        _from: NodeId,
+        fragment: Bytes,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             if &*fragment == b"sleep" {
                 let _cancelled = CountOnDrop(Arc::clone(&self.cancelled_fragments));
@@ -241,7 +245,7 @@ pub(crate) async fn start_node_pair(security: Security, service: EchoService) ->
     (a, b)
 }
 
-pub(crate) fn source_with_series(count: usize) -> MemorySource {
+pub(crate) fn build_in_memory_test_series(count: usize) -> MemorySource {
     let mut source = MemorySource::new();
     for number in 0..count {
         let labels =

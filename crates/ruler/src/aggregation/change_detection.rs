@@ -1,5 +1,6 @@
-//! Rereads the input samples of a checkpoint's time buckets, a bounded amount per evaluation, to
-//! detect changes and record them in the checkpoint.
+//! Detects changes in the input samples of a stream aggregation. Rereads the samples of the time
+//! buckets in its checkpoint, a bounded amount per evaluation, and records changes in the
+//! checkpoint.
 
 use std::sync::Arc;
 
@@ -10,14 +11,16 @@ use super::checkpoint::{Checkpoint, RangeDigests, SampleDigest, TimeBucket};
 use super::fold::{Inputs, intersect_ranges};
 use super::store::{AggregationStore, ReadLength};
 
-/// The fixed cost that each read is charged against the budget for rereading inputs, expressed in
-/// samples.
+/// The fixed cost of one read, in samples, that is charged against the budget for rereading the
+/// input samples of a stream aggregation.
 const READ_COST: i64 = 1_000;
 
-/// A repeating pass that rereads the input samples of a range of time buckets, oldest first.
+/// A repeating pass that rereads the input samples of a stream aggregation's time buckets, oldest
+/// first.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
-    /// The time up to which the current pass has reread the inputs, or `None` between passes.
+    /// The time up to which the current pass has reread the aggregation's input samples, or `None`
+    /// between passes.
     cursor: Option<i64>,
     /// A partly read time bucket: its state when the read began, the time up to which it is read,
     /// and the digest of its samples so far.
@@ -33,19 +36,19 @@ impl Sweep {
     }
 
     /// Allows the pass to reread `samples` more input samples. Unused budget does not accumulate.
-    pub(super) fn add_sample_budget(&mut self, samples: i64) {
+    pub(super) fn refill_sample_reread_budget(&mut self, samples: i64) {
         self.sample_budget = self.sample_budget.min(0).saturating_add(samples);
     }
 
     /// Restarts the pass over the input samples from the beginning, with no limit on the samples
     /// read.
-    pub(super) fn restart_without_sample_limit(&mut self) {
+    pub(super) fn restart_reread_without_sample_limit(&mut self) {
         (self.cursor, self.partial, self.sample_budget) = (None, None, i64::MAX);
     }
 
-    /// Continues rereading the inputs of the time buckets that end in `sweep_range`. Returns
-    /// whether the pass is complete.
-    pub(super) async fn continue_rereading_inputs(
+    /// Continues rereading the aggregation's input samples for the time buckets that end in
+    /// `sweep_range`. Returns whether all of them have been reread.
+    pub(super) async fn continue_rereading_input_samples(
         &mut self,
         store: &dyn AggregationStore,
         inputs: &Arc<Inputs>,
@@ -70,7 +73,7 @@ impl Sweep {
                 Some((bucket, until, tally)) if bucket == *first => (until, tally),
                 _ => (first.range.after, SampleDigest::default()),
             };
-            let limit = after + self.stride.aligned_length(interval);
+            let limit = after + self.stride.read_length_aligned_to_interval(interval);
             let whole = due.iter().map(|bucket| bucket.range).take_while(|range| range.until <= limit);
             let mut tallies = RangeDigests::new([first.range].into_iter().chain(whole.skip(1)));
             tallies.0[0].1 = so_far;
@@ -83,15 +86,15 @@ impl Sweep {
             let tallies = inputs
                 .fold_input_series(store, read_range, tallies, add)
                 .await
-                .inspect_err(|_| self.stride.shrink_after_failure(until - after))?;
+                .inspect_err(|_| self.stride.shrink_read_length_after_failure(until - after))?;
             let samples = tallies.total_samples() - so_far.samples;
-            self.stride.adapt_to_sample_count(until - after, samples);
+            self.stride.adapt_read_length_to_sample_count(until - after, samples);
             self.sample_budget -= READ_COST + samples.cast_signed();
 
             if until < first.range.until {
                 self.partial = Some((first.clone(), until, tallies.0[0].1));
             } else {
-                checkpoint.update_bucket_digests(&tallies.0);
+                checkpoint.update_time_bucket_checksums(&tallies.0);
                 self.cursor = Some(until);
             }
         }

@@ -8,13 +8,14 @@ use model::seam::SeriesData;
 use model::{Failure, TimeRange};
 use serde_json::{Value, json};
 
-use super::sum::{rows_in_range, sample_value_at};
+use super::sum::{sample_indexes_in_time_range, sample_value_at};
 use super::{Aggregation, DAY};
 
-/// The minimum ratio of a checkpoint time bucket's age to its length.
+/// An aggregation checkpoint summarises its inputs in time buckets. A bucket must be at least this
+/// many times as old as it is long.
 const AGE_PER_LENGTH: i64 = 4;
-/// Time buckets do not cross day boundaries, because retention deletes whole days, until they are
-/// this old. Older buckets do not cross multiples of this period.
+/// The age up to which a checkpoint's time buckets do not cross day boundaries, because retention
+/// deletes whole days. Older buckets do not cross multiples of this period.
 const LONG_PERIOD: i64 = 32 * DAY;
 
 /// The count and checksum of a set of samples, used to detect changes.
@@ -46,7 +47,7 @@ impl RangeDigests {
     /// Adds the samples of `series` that lie in `within` to the digests of their time ranges.
     pub(super) fn add_series(&mut self, series: &SeriesData, within: TimeRange) {
         let mut position = 0;
-        for row in rows_in_range(series, within) {
+        for row in sample_indexes_in_time_range(series, within) {
             let time = series.timestamps[row];
             while self.0.get(position).is_some_and(|(range, _)| range.until < time) {
                 position += 1;
@@ -76,11 +77,13 @@ pub(super) struct TimeBucket {
     pub(super) range: TimeRange,
     /// The count and checksum of the bucket's input samples when they were last read.
     pub(super) digest: SampleDigest,
-    /// The number of samples that are neither aggregated nor reported as late.
+    /// The number of the bucket's input samples that are not yet aggregated or reported as having
+    /// arrived too late.
     unreported: u64,
     /// Whether the bucket's stored outputs may be out of date with its input samples.
     pub(super) is_dirty: bool,
-    /// Whether some inputs have no output, and recomputing the outputs would not change that.
+    /// Whether some of the bucket's input samples are missing from the aggregation's output, and
+    /// recomputing the output would not change that.
     pub(super) is_incomplete: bool,
 }
 
@@ -91,11 +94,11 @@ impl TimeBucket {
 
     /// Returns whether some inputs are not reflected in stored outputs, and therefore must not
     /// expire.
-    pub(super) fn lacks_outputs(&self) -> bool {
+    pub(super) fn has_unaggregated_inputs(&self) -> bool {
         self.is_dirty || self.is_incomplete
     }
 
-    pub(super) fn mark_aggregated(&mut self) {
+    pub(super) fn mark_inputs_aggregated(&mut self) {
         (self.is_dirty, self.unreported) = (false, 0);
     }
 }
@@ -113,8 +116,8 @@ pub(super) struct Checkpoint {
     /// The relabelings of the aggregation's earlier versions that differ from the current one, each
     /// with the time up to which it applied, newest first.
     pub(super) predecessor_relabeling: Vec<(Value, i64)>,
-    /// The time up to which the outputs inherited from the aggregation's earlier versions lack some
-    /// inputs.
+    /// The time up to which the output series written by earlier configurations of this aggregation
+    /// omit some input samples.
     pub(super) inherited_gap_until: i64,
     /// The time at which regular aggregation starts. The inputs before it are the history, which is
     /// backfilled.
@@ -124,14 +127,14 @@ pub(super) struct Checkpoint {
     pub(super) history_until: Option<i64>,
     /// The end of the last interval that has outputs.
     pub(super) aggregated_until: i64,
-    /// The time up to which the outputs are final: newly arriving samples up to this time are not
-    /// aggregated, unless `settle` has been raised.
+    /// The time up to which the aggregation's outputs are final: newly arriving samples up to this
+    /// time are not aggregated, unless its `settle` setting has been raised.
     pub(super) settled_until: i64,
     /// The outputs up to this time cannot be recomputed, because some of their inputs are deleted
     /// or belonged to another aggregation.
     pub(super) frozen_until: i64,
-    /// The time up to which the checkpoint's buckets are placeholders for inputs that have not been
-    /// read yet.
+    /// The time up to which the checkpoint's time buckets are empty placeholders, because their
+    /// input samples have not been read yet.
     pub(super) unread_until: i64,
     /// The aggregation's staleness interval: how far back the counter increases in a time bucket
     /// can depend on earlier samples.
@@ -201,20 +204,20 @@ impl Checkpoint {
         read().map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))
     }
 
-    pub(super) fn insert_buckets(&mut self, buckets: impl IntoIterator<Item = TimeBucket>) {
+    pub(super) fn insert_time_buckets(&mut self, buckets: impl IntoIterator<Item = TimeBucket>) {
         self.buckets.extend(buckets);
         self.buckets.sort_by_key(|bucket| bucket.range.after);
     }
 
     /// Returns the time buckets that begin at or after `time`.
-    pub(super) fn buckets_from(&mut self, time: i64) -> &mut [TimeBucket] {
+    pub(super) fn time_buckets_since(&mut self, time: i64) -> &mut [TimeBucket] {
         let first = self.buckets.partition_point(|bucket| bucket.range.after < time);
         &mut self.buckets[first..]
     }
 
     /// Updates the time buckets with freshly read sample counts and checksums. Marks changed
     /// buckets for recomputation, and freezes the outputs of those that lost samples.
-    pub(super) fn update_bucket_digests(&mut self, digests: &[(TimeRange, SampleDigest)]) {
+    pub(super) fn update_time_bucket_checksums(&mut self, digests: &[(TimeRange, SampleDigest)]) {
         for (range, digest) in digests {
             let Some(bucket) = self.buckets.iter_mut().find(|bucket| bucket.range == *range) else {
                 continue;
@@ -234,9 +237,9 @@ impl Checkpoint {
         }
     }
 
-    /// Returns whether the outputs of a bucket are still revised when its inputs change.
-    /// `settle_bound` is the current time minus `settle`.
-    pub(super) fn is_revisable(&self, bucket: &TimeBucket, settle_bound: i64) -> bool {
+    /// Returns whether the aggregation's outputs in a time bucket are still recomputed when its
+    /// inputs change. `settle_bound` is the current time minus the `settle` setting.
+    pub(super) fn can_recompute_outputs(&self, bucket: &TimeBucket, settle_bound: i64) -> bool {
         let has_base = self.history_until.is_none() || bucket.range.after >= self.start;
         has_base
             && bucket.range.after >= self.frozen_until
@@ -244,9 +247,11 @@ impl Checkpoint {
     }
 
     /// Returns the time from which the outputs must be recomputed, if any.
-    pub(super) fn revision_start(&self, settle_bound: i64) -> Option<i64> {
-        let first =
-            self.buckets.iter().find(|bucket| bucket.is_dirty && self.is_revisable(bucket, settle_bound));
+    pub(super) fn recomputation_start_time(&self, settle_bound: i64) -> Option<i64> {
+        let first = self
+            .buckets
+            .iter()
+            .find(|bucket| bucket.is_dirty && self.can_recompute_outputs(bucket, settle_bound));
         first.map(|bucket| bucket.range.after)
     }
 
@@ -254,14 +259,14 @@ impl Checkpoint {
     /// last call.
     pub(super) fn take_late_sample_count(&mut self, settle_bound: i64) -> u64 {
         let is_final: Vec<bool> =
-            self.buckets.iter().map(|bucket| !self.is_revisable(bucket, settle_bound)).collect();
+            self.buckets.iter().map(|bucket| !self.can_recompute_outputs(bucket, settle_bound)).collect();
         let buckets = self.buckets.iter_mut().zip(is_final).filter(|(_, is_final)| *is_final);
         buckets.map(|(bucket, _)| std::mem::take(&mut bucket.unreported)).sum()
     }
 
     /// Merges old time buckets, and drops the oldest ones once their input samples have been
     /// deleted.
-    pub(super) fn compact_buckets(&mut self) {
+    pub(super) fn merge_old_time_buckets(&mut self) {
         let aggregated_until = self.aggregated_until;
         let borders = [self.start, self.frozen_until];
         self.buckets.dedup_by(|newer, older| {
@@ -293,7 +298,7 @@ impl Checkpoint {
 impl Aggregation {
     /// Splits `range` into the ranges of time buckets, in ascending order. The older a bucket is at
     /// `now`, the longer it is.
-    pub(super) fn split_into_bucket_ranges(&self, range: TimeRange, now: i64) -> Vec<TimeRange> {
+    pub(super) fn split_into_time_bucket_ranges(&self, range: TimeRange, now: i64) -> Vec<TimeRange> {
         let mut ranges = Vec::new();
         let mut until = range.until;
         while until > range.after {

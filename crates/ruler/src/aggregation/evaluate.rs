@@ -1,6 +1,6 @@
-//! One evaluation of an aggregation: appends the new intervals, detects changed inputs, revises
-//! their outputs, and continues the history. The checkpoint is stored so that another node can
-//! continue after a crash at any point.
+//! One evaluation of a stream aggregation: writes the outputs of new intervals, detects changed
+//! input samples, recomputes their outputs, and continues the backfill. The checkpoint is stored so
+//! that another node can continue after a crash at any point.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ use super::{Aggregation, HOUR};
 /// How long a new aggregation backfills from pre-existing inputs before it writes current
 /// intervals. Also the minimum time budget of an evaluation.
 const TIME_SLICE: Duration = Duration::from_secs(10);
-/// The base budget for rereading older inputs in one evaluation, in samples per ms of the
-/// aggregation interval. A share of the number of recent samples is added to it.
+/// The base number of older input samples that one evaluation rereads to detect changes, per ms of
+/// the aggregation interval. A share of the number of recent samples is added to it.
 const SWEPT_PER_MS: i64 = 10;
-/// The number of aggregation intervals between two passes that reread the inputs older than
-/// `settle`.
+/// The number of aggregation intervals between two passes that reread the input samples older than
+/// `settle`, the time allowed for late samples.
 const AUDIT_DELAY_INTERVALS: i64 = 5;
 /// Determines the backoff after storage rejects recomputed outputs: the length of the recomputed
 /// range is divided by this number.
@@ -40,8 +40,8 @@ pub(crate) struct AggregationCache {
     pub(super) history_stride: ReadLength,
     pub(super) foreign_spans: ForeignSpans,
     unsettled_sweep: Sweep,
-    /// The value of the current time minus `settle` when the current cycle of `unsettled_sweep`
-    /// began, and the number of evaluations since.
+    /// The late-sample cutoff (evaluation time minus `settle`) at the start of the current pass of
+    /// `unsettled_sweep` over the input samples, and the number of evaluations since.
     cycle: (i64, i64),
     settled_sweep: Sweep,
     next_audit_at: i64,
@@ -49,13 +49,13 @@ pub(crate) struct AggregationCache {
     /// rejection.
     rejected_revision: Option<(i64, String)>,
     was_catching_up: bool,
-    /// The input series that were read for the latest new intervals, and those read last before
-    /// inputs were deleted.
+    /// The aggregation's input series as read for the latest new intervals, and (next field) as
+    /// last read before input series were deleted.
     last_series: Option<KnownSeries>,
     series_before_deletion: Option<KnownSeries>,
 }
 
-/// Statistics of an evaluation. They include the work that was done before a failure.
+/// Statistics of one evaluation of a stream aggregation, including the work done before a failure.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) written_samples: usize,
@@ -64,13 +64,13 @@ pub(super) struct Report {
     pub(super) late_samples: u64,
     pub(super) ignored_samples: u64,
     pub(super) skipped_first_values: u64,
-    /// The reason why some outputs were not stored.
+    /// The reason why some of the aggregation's output samples were not stored.
     pub(super) output_error: Option<String>,
     pub(super) relabeled_names: BTreeSet<String>,
 }
 
 impl Report {
-    fn record_write(&mut self, written: &mut WriteOutcome) {
+    fn record_output_write_stats(&mut self, written: &mut WriteOutcome) {
         self.written_samples += written.samples;
         self.revised_series += written.replaced_series;
         self.output_error = self
@@ -86,7 +86,7 @@ impl Report {
     }
 }
 
-/// Identifies the aggregation to evaluate.
+/// Identifies the stream aggregation to evaluate.
 #[derive(Clone, Copy)]
 pub(super) struct EvaluationTarget<'a> {
     pub(super) spec: &'a Arc<Aggregation>,
@@ -110,8 +110,9 @@ pub(super) struct Evaluation<'a> {
     pub(super) checkpoint: Checkpoint,
 }
 
-/// Evaluates the intervals up to `time`, and returns the stored checkpoint.
-pub(super) async fn evaluate_aggregation(
+/// Evaluates a stream aggregation for its intervals up to `time`, and returns the stored
+/// checkpoint.
+pub(super) async fn evaluate_stream_aggregation(
     store: &dyn AggregationStore,
     target: EvaluationTarget<'_>,
     time: i64,
@@ -123,8 +124,8 @@ pub(super) async fn evaluate_aggregation(
     let stored = store.get(&key)?;
     let mut own_checkpoint = stored.as_deref().map(Checkpoint::decode).transpose()?;
 
-    // Another aggregation may have written the same outputs in the meantime, for example before an
-    // edit was reverted.
+    // Another aggregation may have written the same output series since this one last ran, for
+    // example if its configuration was edited and then reverted.
     let mut predecessors = Vec::new();
     if own_checkpoint
         .as_ref()
@@ -142,7 +143,7 @@ pub(super) async fn evaluate_aggregation(
     }
 
     let is_new = own_checkpoint.is_none();
-    let checkpoint = own_checkpoint.unwrap_or_else(|| spec.first_checkpoint(&predecessors, time));
+    let checkpoint = own_checkpoint.unwrap_or_else(|| spec.build_initial_checkpoint(&predecessors, time));
     if checkpoint.aggregated_until > time + spec.delay {
         let until = format_rfc3339(checkpoint.aggregated_until);
         return Err(Failure::internal(format!(
@@ -166,35 +167,36 @@ pub(super) async fn evaluate_aggregation(
         stored_checkpoint: stored,
         checkpoint,
     };
-    evaluation.run_evaluation_steps(is_new).await?;
+    evaluation.append_revise_and_backfill_outputs(is_new).await?;
     Ok(evaluation.checkpoint)
 }
 
 impl Evaluation<'_> {
-    async fn run_evaluation_steps(&mut self, is_new: bool) -> Result<(), Failure> {
+    async fn append_revise_and_backfill_outputs(&mut self, is_new: bool) -> Result<(), Failure> {
         let time_budget = TIME_SLICE.max(Duration::from_millis(self.spec.interval.unsigned_abs() * 3 / 4));
         if is_new {
-            self.preserve_outputs_of_other_writers().await?;
+            self.protect_preexisting_output_samples().await?;
             self.save_checkpoint().await?;
-            self.continue_backfill(TIME_SLICE).await?;
+            self.continue_aggregation_backfill(TIME_SLICE).await?;
         }
 
-        // The `total` outputs of a new aggregation have no stored value to continue from, so its
-        // earlier intervals are written first.
+        // The cumulative (`total`) output series of a new aggregation have no stored value to
+        // continue from, so its earlier intervals are written first.
         let is_unwritten =
             self.checkpoint.predecessor_selectors.is_empty() && self.cache.appended_until.is_none();
         if is_unwritten && self.checkpoint.buckets.last().is_some_and(|last| last.is_dirty) {
-            self.recompute_outdated_outputs().await?;
+            self.recompute_outdated_aggregates().await?;
         }
-        let recent_samples = self.append_new_intervals(time_budget).await?;
+        let recent_samples = self.write_new_aggregation_intervals(time_budget).await?;
 
-        // A failure on past intervals must block neither the current intervals nor the other steps.
+        // A failure to recheck, recompute or backfill past aggregation intervals must block neither
+        // the current intervals nor the other two of these steps.
         let outcomes = [
-            self.check_older_inputs_for_changes(recent_samples).await,
-            self.recompute_outdated_outputs().await,
-            self.continue_backfill(time_budget).await,
+            self.detect_changes_in_older_input_samples(recent_samples).await,
+            self.recompute_outdated_aggregates().await,
+            self.continue_aggregation_backfill(time_budget).await,
         ];
-        self.checkpoint.compact_buckets();
+        self.checkpoint.merge_old_time_buckets();
         self.save_checkpoint().await?;
         outcomes.into_iter().collect()
     }
@@ -216,7 +218,7 @@ impl Evaluation<'_> {
         Ok(())
     }
 
-    pub(super) async fn aggregate_inputs(
+    pub(super) async fn aggregate_input_series(
         &self,
         range: TimeRange,
         partition: Partition,
@@ -225,7 +227,7 @@ impl Evaluation<'_> {
         let read = |spec, range, buckets| {
             let known_series =
                 self.cache.last_series.iter().chain(&self.cache.series_before_deletion).cloned().collect();
-            AggregatedRange::read_and_aggregate(
+            AggregatedRange::read_and_aggregate_inputs(
                 self.store,
                 (spec, &self.inputs),
                 range,
@@ -244,7 +246,7 @@ impl Evaluation<'_> {
         Ok(Some(fold))
     }
 
-    pub(super) async fn write_outputs(
+    pub(super) async fn write_aggregated_series(
         &mut self,
         fold: AggregatedRange,
         purpose: WritePurpose<'_>,
@@ -252,45 +254,48 @@ impl Evaluation<'_> {
         let writer =
             OutputWriter { store: self.store, spec: self.spec, checkpoint: &self.checkpoint, purpose };
         let mut written = writer.write_output_series(fold).await?;
-        self.report.record_write(&mut written);
+        self.report.record_output_write_stats(&mut written);
         Ok(written)
     }
 
-    /// Aggregates the inputs of the next part of `range`, whose length `stride` determines. The
-    /// result has sample digests for `existing_buckets`, followed by those for the new time
-    /// buckets.
-    pub(super) async fn aggregate_next_subrange(
+    /// Aggregates the input samples at the start of `range`, over the length of time that `stride`
+    /// determines. The result has sample digests for the time buckets `existing_buckets`, followed
+    /// by those for the new time buckets.
+    pub(super) async fn aggregate_next_time_subrange(
         &self,
         range: TimeRange,
         stride: &mut ReadLength,
         existing_buckets: &[TimeRange],
     ) -> Result<AggregatedRange, Failure> {
         loop {
-            let length = stride.aligned_length(self.spec.interval).min(range.until - range.after);
+            let length =
+                stride.read_length_aligned_to_interval(self.spec.interval).min(range.until - range.after);
             let part = TimeRange { after: range.after, until: range.after + length };
-            let buckets = [existing_buckets, &self.spec.split_into_bucket_ranges(part, self.time)].concat();
+            let buckets =
+                [existing_buckets, &self.spec.split_into_time_bucket_ranges(part, self.time)].concat();
             match self
-                .aggregate_inputs(part, Partition::ALL, buckets)
+                .aggregate_input_series(part, Partition::ALL, buckets)
                 .await
-                .inspect_err(|_| stride.shrink_after_failure(length))?
+                .inspect_err(|_| stride.shrink_read_length_after_failure(length))?
             {
                 Some(fold) => {
                     let new = fold.digests.0[existing_buckets.len()..].iter();
-                    stride.adapt_to_sample_count(length, new.map(|(_, tally)| tally.samples).sum());
+                    stride
+                        .adapt_read_length_to_sample_count(length, new.map(|(_, tally)| tally.samples).sum());
                     return Ok(fold);
                 }
-                None => stride.shrink_after_failure(length),
+                None => stride.shrink_read_length_after_failure(length),
             }
         }
     }
 
     /// Writes the outputs of the intervals since the checkpoint, and uses the same read to check
     /// the recent time buckets for changed inputs. Returns the size of the last read in samples.
-    async fn append_new_intervals(&mut self, time_budget: Duration) -> Result<i64, Failure> {
+    async fn write_new_aggregation_intervals(&mut self, time_budget: Duration) -> Result<i64, Failure> {
         let mut samples = 0;
         while self.checkpoint.aggregated_until < self.time {
             let range = TimeRange { after: self.checkpoint.aggregated_until, until: self.time };
-            if samples > 0 && self.store.evaluation_elapsed() > time_budget {
+            if samples > 0 && self.store.time_since_evaluation_start() > time_budget {
                 self.save_checkpoint().await?;
                 let until = format_rfc3339(range.after);
                 return Err(Failure::internal(format!(
@@ -298,10 +303,10 @@ impl Evaluation<'_> {
                 )));
             }
 
-            let recent = self.checkpoint.buckets_from(range.after - self.spec.lookback_ms());
+            let recent = self.checkpoint.time_buckets_since(range.after - self.spec.lookback_ms());
             let existing_buckets: Vec<TimeRange> = recent.iter().map(|bucket| bucket.range).collect();
             let mut stride = self.cache.append_stride;
-            let fold = self.aggregate_next_subrange(range, &mut stride, &existing_buckets).await;
+            let fold = self.aggregate_next_time_subrange(range, &mut stride, &existing_buckets).await;
             self.cache.append_stride = stride;
             let mut fold = fold?;
 
@@ -319,17 +324,20 @@ impl Evaluation<'_> {
                 self.checkpoint.predecessor_selectors.iter().any(|(_, until)| self.time < until + HOUR);
             let was_interrupted = self.cache.appended_until.take() != Some(range.after);
             let written = self
-                .write_outputs(fold, WritePurpose::Append { may_replace: was_interrupted || is_after_edit })
+                .write_aggregated_series(
+                    fold,
+                    WritePurpose::Append { may_replace: was_interrupted || is_after_edit },
+                )
                 .await?;
 
             let frozen = self.checkpoint.frozen_until;
-            self.checkpoint.update_bucket_digests(&old);
+            self.checkpoint.update_time_bucket_checksums(&old);
             let previous = self.cache.last_series.replace((until, series));
             if self.checkpoint.frozen_until > frozen {
                 self.cache.series_before_deletion = previous;
             }
 
-            self.checkpoint.insert_buckets(new.into_iter().map(|(range, tally)| {
+            self.checkpoint.insert_time_buckets(new.into_iter().map(|(range, tally)| {
                 let mut bucket = TimeBucket::new(range, tally);
                 bucket.is_dirty = written.rejection.is_some();
                 bucket.is_incomplete = written.conflict.is_some() || is_unusable;
@@ -344,23 +352,24 @@ impl Evaluation<'_> {
         Ok(samples)
     }
 
-    /// Rereads a limited number of the older time buckets, to detect changed inputs.
-    async fn check_older_inputs_for_changes(&mut self, recent_samples: i64) -> Result<(), Failure> {
+    /// Rereads the aggregation's input samples in a limited number of older time buckets, to detect
+    /// changes.
+    async fn detect_changes_in_older_input_samples(&mut self, recent_samples: i64) -> Result<(), Failure> {
         let interval = self.spec.interval;
         let bound = self.late_sample_cutoff();
         let cache = &mut *self.cache;
         let checkpoint = &mut self.checkpoint;
         let oldest_recent =
-            checkpoint.buckets_from(self.time - interval - self.spec.lookback_ms()).first().cloned();
+            checkpoint.time_buckets_since(self.time - interval - self.spec.lookback_ms()).first().cloned();
         let recent_from = oldest_recent.as_ref().map_or(self.time, |bucket| bucket.range.after);
         let border = checkpoint.settled_until.min(bound);
 
-        cache.unsettled_sweep.add_sample_budget(recent_samples / 2 + SWEPT_PER_MS * interval);
-        // If a sender's backlog has changed the oldest of the recent time buckets, it has changed
-        // older buckets too.
+        cache.unsettled_sweep.refill_sample_reread_budget(recent_samples / 2 + SWEPT_PER_MS * interval);
+        // If late samples from a sender's backlog have changed the oldest recent time bucket of the
+        // aggregation's inputs, they have changed older buckets too.
         let is_catching_up = oldest_recent.is_some_and(|bucket| bucket.is_dirty);
         if is_catching_up && !cache.was_catching_up {
-            cache.unsettled_sweep.restart_without_sample_limit();
+            cache.unsettled_sweep.restart_reread_without_sample_limit();
         }
         cache.was_catching_up = is_catching_up;
         cache.cycle = if cache.unsettled_sweep.is_between_passes() {
@@ -372,15 +381,15 @@ impl Evaluation<'_> {
         let sweep_range = TimeRange { after: border, until: recent_from };
         if cache
             .unsettled_sweep
-            .continue_rereading_inputs(self.store, &self.inputs, checkpoint, (sweep_range, interval))
+            .continue_rereading_input_samples(self.store, &self.inputs, checkpoint, (sweep_range, interval))
             .await?
         {
-            // Only time in which the aggregation runs counts towards `settle`, because after an
-            // outage senders have yet to deliver their backlog.
+            // Only time in which the aggregation runs counts towards the wait for late samples
+            // (`settle`), because after an outage senders have yet to deliver their backlog.
             let by_running_time = checkpoint.settled_until + 2 * interval * cache.cycle.1;
             let limit = match checkpoint.history_until {
                 Some(_) => checkpoint.settled_until,
-                None => checkpoint.revision_start(bound).unwrap_or(checkpoint.aggregated_until),
+                None => checkpoint.recomputation_start_time(bound).unwrap_or(checkpoint.aggregated_until),
             };
             checkpoint.settled_until =
                 checkpoint.settled_until.max(by_running_time.min(cache.cycle.0).min(limit));
@@ -403,22 +412,22 @@ impl Evaluation<'_> {
                 )
                 .await?
             {
-                let ranges = self.spec.split_into_bucket_ranges(
+                let ranges = self.spec.split_into_time_bucket_ranges(
                     TimeRange { after: self.spec.align_to_interval(day - 1), until: oldest },
                     self.time,
                 );
-                checkpoint.insert_buckets(
+                checkpoint.insert_time_buckets(
                     ranges.into_iter().map(|range| TimeBucket::new(range, SampleDigest::default())),
                 );
                 checkpoint.unread_until = oldest;
             }
         }
 
-        cache.settled_sweep.add_sample_budget(recent_samples / 4 + SWEPT_PER_MS * interval);
+        cache.settled_sweep.refill_sample_reread_budget(recent_samples / 4 + SWEPT_PER_MS * interval);
         let sweep_range = TimeRange { after: i64::MIN, until: border };
         if cache
             .settled_sweep
-            .continue_rereading_inputs(self.store, &self.inputs, checkpoint, (sweep_range, interval))
+            .continue_rereading_input_samples(self.store, &self.inputs, checkpoint, (sweep_range, interval))
             .await?
         {
             cache.next_audit_at = self.time + AUDIT_DELAY_INTERVALS * interval;
@@ -427,11 +436,13 @@ impl Evaluation<'_> {
         Ok(())
     }
 
-    /// Recomputes the outputs from the first time bucket whose inputs have changed. A `total`
-    /// output changes up to the present and is replaced in one piece, so a range that is too large
-    /// is split by output group, not by time.
-    async fn recompute_outdated_outputs(&mut self) -> Result<(), Failure> {
-        let Some(after) = self.checkpoint.revision_start(self.late_sample_cutoff()) else { return Ok(()) };
+    /// Recomputes the aggregation's outputs, starting at the first time bucket whose input samples
+    /// have changed. A cumulative (`total`) output changes up to the present and is replaced as a
+    /// whole, so a range that is too large is split by output group, not by time.
+    async fn recompute_outdated_aggregates(&mut self) -> Result<(), Failure> {
+        let Some(after) = self.checkpoint.recomputation_start_time(self.late_sample_cutoff()) else {
+            return Ok(());
+        };
         if let Some((_, reason)) =
             self.cache.rejected_revision.as_ref().filter(|(retry_at, _)| self.time < *retry_at)
         {
@@ -441,18 +452,18 @@ impl Evaluation<'_> {
 
         let range = TimeRange { after, until: self.checkpoint.aggregated_until };
         let buckets: Vec<TimeRange> =
-            self.checkpoint.buckets_from(after).iter().map(|bucket| bucket.range).collect();
+            self.checkpoint.time_buckets_since(after).iter().map(|bucket| bucket.range).collect();
 
         let mut partitions = vec![Partition::ALL];
         let mut first_tallies = None;
         let mut rejection = None;
         let mut is_incomplete = false;
         while let Some(partition) = partitions.pop() {
-            let Some(fold) = self.aggregate_inputs(range, partition, buckets.clone()).await? else {
-                partitions.extend(partition.split_in_two());
+            let Some(fold) = self.aggregate_input_series(range, partition, buckets.clone()).await? else {
+                partitions.extend(partition.split_partition_in_two());
                 continue;
             };
-            self.checkpoint.update_bucket_digests(&fold.digests.0);
+            self.checkpoint.update_time_bucket_checksums(&fold.digests.0);
             first_tallies.get_or_insert_with(|| fold.digests.0.clone());
             // The checkpoint is saved before the outputs are replaced: if the replacement is
             // interrupted after deleting them, the next evaluation must see the updated time
@@ -463,7 +474,7 @@ impl Evaluation<'_> {
             }
 
             is_incomplete |= fold.has_unusable_samples;
-            let written = self.write_outputs(fold, WritePurpose::Revise).await?;
+            let written = self.write_aggregated_series(fold, WritePurpose::Revise).await?;
             is_incomplete |= written.conflict.is_some() || written.left_out_series;
             rejection = rejection.or(written.rejection);
         }
@@ -472,10 +483,10 @@ impl Evaluation<'_> {
         self.cache.rejected_revision = rejection.map(|reason| (retry_at, reason));
         if self.cache.rejected_revision.is_none() {
             let buckets =
-                self.checkpoint.buckets_from(after).iter_mut().zip(first_tallies.unwrap_or_default());
+                self.checkpoint.time_buckets_since(after).iter_mut().zip(first_tallies.unwrap_or_default());
             for (bucket, _) in buckets.filter(|(bucket, (_, tally))| bucket.digest == *tally) {
                 bucket.is_incomplete |= is_incomplete && bucket.is_dirty;
-                bucket.mark_aggregated();
+                bucket.mark_inputs_aggregated();
             }
         }
         Ok(())

@@ -14,9 +14,9 @@ use super::{Aggregation, DAY, exact_metric_name, hex_hash, output_name_pattern, 
 use crate::Group;
 
 impl Aggregation {
-    /// Returns the selectors of the series that `keep_input_for` applies to, unless a rule records
-    /// them.
-    pub fn expiring_input_selectors(&self) -> Vec<Vec<Matcher>> {
+    /// Returns the selectors of the aggregation's input series that expire after `keep_input_for`.
+    /// Matching series that a recording rule writes are exempt.
+    pub fn selectors_of_expiring_input_series(&self) -> Vec<Vec<Matcher>> {
         let reports = SCRAPE_REPORT_NAMES.join("|");
         let narrowed = |(_, matchers): &(String, Vec<Matcher>)| {
             // By convention, only recording rules, in Isobar or in a sender, write metric names
@@ -43,28 +43,29 @@ impl Aggregation {
 
     /// Returns the key of the aggregation's [`Watermark`] in the ruler's part of the coordination
     /// store.
-    pub fn watermark_key(&self, tenant: &TenantId) -> String {
+    pub fn input_expiry_watermark_key(&self, tenant: &TenantId) -> String {
         format!("watermarks/{}", hex_hash(&format!("{tenant} {}", self.output_settings_hash())))
     }
 
-    /// Publishes the time up to which inputs may expire. `recorded` are the metric names that the
-    /// tenant's rules write, and `relabeled` the names of this aggregation's relabeled outputs.
-    pub(super) async fn publish_watermark(
+    /// Publishes the time up to which the aggregation's input samples may expire. `recorded` are
+    /// the metric names that the tenant's rules write, and `relabeled` the names of this
+    /// aggregation's relabeled outputs.
+    pub(super) async fn publish_input_expiry_watermark(
         &self,
         store: &dyn AggregationStore,
         tenant: &TenantId,
         checkpoint: &Checkpoint,
         (recorded, relabeled): (&BTreeSet<String>, BTreeSet<String>),
     ) -> Result<(), Failure> {
-        let key = self.watermark_key(tenant);
+        let key = self.input_expiry_watermark_key(tenant);
         let stored = store.get(&key)?;
 
-        // The stored protected names are kept, so a rule's output stays exempt from
-        // `keep_input_for` after the rule is removed.
+        // Metric names that were already exempt from `keep_input_for` stay exempt, so a rule's
+        // output is still protected after the rule is removed.
         let mut watermark = stored.as_deref().and_then(Watermark::decode).unwrap_or_default();
         watermark.protected_names.extend(relabeled);
         if self.keep_input_for > 0 {
-            let inputs = self.expiring_input_selectors();
+            let inputs = self.selectors_of_expiring_input_series();
             let may_expire = |name: &&String| {
                 let on_name = |matchers: &Vec<Matcher>| {
                     matchers.iter().filter(|m| m.name() == METRIC_NAME).all(|m| m.matches(name))
@@ -76,8 +77,9 @@ impl Aggregation {
 
         // The increase of a counter sample depends on the previous sample, which must therefore be
         // kept.
-        let until = checkpoint.first_output_gap().unwrap_or(i64::MAX).min(checkpoint.settled_until)
-            - self.lookback_ms().max(self.staleness_interval);
+        let until =
+            checkpoint.earliest_time_with_missing_output().unwrap_or(i64::MAX).min(checkpoint.settled_until)
+                - self.lookback_ms().max(self.staleness_interval);
         watermark.until = until.div_euclid(DAY) * DAY;
 
         let bytes = watermark.encode();
@@ -89,15 +91,16 @@ impl Aggregation {
 }
 
 impl Checkpoint {
-    /// Returns the earliest time from which some inputs have no stored output.
-    pub(super) fn first_output_gap(&self) -> Option<i64> {
+    /// Returns the earliest time from which the aggregation has input samples without stored
+    /// output.
+    pub(super) fn earliest_time_with_missing_output(&self) -> Option<i64> {
         if self.history_until.is_some() {
             return Some(0);
         }
         let first = self
             .buckets
             .iter()
-            .find(|bucket| bucket.lacks_outputs() || bucket.range.until <= self.unread_until);
+            .find(|bucket| bucket.has_unaggregated_inputs() || bucket.range.until <= self.unread_until);
         first.map(|bucket| bucket.range.after)
     }
 }
@@ -122,11 +125,11 @@ fn visit_selectors(expr: &Expr, outer_lookback: i64, visit: &mut impl FnMut(&[Ma
 
 /// Returns a warning for each rule that reads the inputs of an aggregation further back than they
 /// are kept.
-pub fn retention_warnings(groups: &[Group]) -> Vec<String> {
+pub fn warnings_for_rules_reading_expired_inputs(groups: &[Group]) -> Vec<String> {
     let mut warnings = Vec::new();
     for entry in groups {
         let Some(spec) = entry.aggregation.as_ref().filter(|spec| spec.keep_input_for > 0) else { continue };
-        let inputs = spec.expiring_input_selectors();
+        let inputs = spec.selectors_of_expiring_input_series();
         let readers =
             groups.iter().filter(|group| group.tenant == entry.tenant && group.aggregation.is_none());
         let rules = || readers.clone().flat_map(|group| group.rules.iter().map(move |rule| (group, rule)));

@@ -75,7 +75,7 @@ impl FirstSample {
 
     /// Returns the output group and the increase of each first counter sample. `read_range` is the
     /// range in which the samples were found.
-    pub(super) async fn resolve_initial_increases(
+    pub(super) async fn compute_initial_counter_increases(
         store: &dyn AggregationStore,
         spec: &Aggregation,
         mut first_samples: Vec<Self>,
@@ -106,11 +106,12 @@ impl FirstSample {
         let nearby = TimeRange { after: oldest - 3 * MAX_EVIDENCE_DISTANCE, ..read_range };
         let renamed = store
             .fold_series(selectors, nearby, renamed, |renamed, _, series| {
-                renamed.match_renamed_series(series)
+                renamed.match_old_series_to_renamed_series(series)
             })
             .await?;
 
-        let origin = move |first: Self| (first.group.clone(), first.into_initial_increase(max_initial_value));
+        let origin =
+            move |first: Self| (first.group.clone(), first.into_initial_counter_increase(max_initial_value));
         run_blocking(move || renamed.into_first_samples().into_iter().map(origin).collect()).await
     }
 
@@ -118,7 +119,7 @@ impl FirstSample {
         self.previous.is_none() && self.sample.1.value_or_count() > 0.0
     }
 
-    fn into_initial_increase(self, max_initial_value: f64) -> InitialIncrease {
+    fn into_initial_counter_increase(self, max_initial_value: f64) -> InitialIncrease {
         let (time, value) = self.sample;
         if let Some((_, previous)) = &self.previous {
             return InitialIncrease::Continued(time, value.increase_since(previous));
@@ -132,8 +133,9 @@ impl FirstSample {
             return InitialIncrease::Zero(time, value);
         }
 
-        // A large first value counts at the time of the next sample, which proves that the counter
-        // is new, so that no interval depends on later samples.
+        // A counter's large first value counts as an increase at the time of its next sample, which
+        // proves that the counter is new. This way no aggregation interval depends on later
+        // samples.
         let proof = self.next.filter(|(next_time, next)| {
             let elapsed = next_time - time;
             let rate = (next.value_or_count() - value.value_or_count()) / elapsed as f64;
@@ -143,9 +145,9 @@ impl FirstSample {
         proof.map_or(InitialIncrease::Unknown(time), |(next_time, _)| InitialIncrease::Zero(next_time, value))
     }
 
-    /// Returns the last sample of `other` if that series was scraped regularly and this sample
-    /// takes the place of its next one.
-    pub(super) fn preceding_sample_in(&self, other: &SeriesData) -> Option<Point> {
+    /// Returns the last earlier sample of the series `other`, if that series was scraped regularly
+    /// and this sample arrived in place of its next one, as after a label change.
+    pub(super) fn find_preceding_sample_in_series(&self, other: &SeriesData) -> Option<Point> {
         let (time, value) = &self.sample;
         let row = other.timestamps.partition_point(|at| at < time);
         let mut before = finite_samples(other, 0..row).rev();
@@ -165,7 +167,7 @@ impl FirstSample {
     }
 
     /// Records `last` as the counter's previous sample, unless a newer one is already recorded.
-    pub(super) fn set_previous_if_newer(&mut self, last: Point) {
+    pub(super) fn set_previous_sample_if_newer(&mut self, last: Point) {
         let key = |(time, value): &Point| (*time, value.value_or_count());
         if Some(key(&last)) > self.previous.as_ref().map(key) {
             self.previous = Some(last);

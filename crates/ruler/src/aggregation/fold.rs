@@ -9,8 +9,10 @@ use model::{Failure, Labels, Matcher, TimeRange};
 use super::checkpoint::{Checkpoint, RangeDigests};
 use super::first_sample::{FirstSample, InitialIncrease, KnownSeries};
 use super::store::{AggregationStore, run_blocking};
-use super::sum::{Point, ValueSum, finite_samples, rows_in_range, sample_value_at};
-use super::{Aggregation, AggregationOutput as Output, HOUR, MINUTE, initial_checkpoint, matches_all};
+use super::sum::{Point, ValueSum, finite_samples, sample_indexes_in_time_range, sample_value_at};
+use super::{
+    Aggregation, AggregationOutput as Output, HOUR, MINUTE, initial_checkpoint, labels_match_all_matchers,
+};
 use crate::sample::SampleValue::{self, Float};
 
 /// The maximum number of values that are held in memory when several intervals are aggregated at
@@ -39,11 +41,11 @@ impl Inputs {
         let predecessor_selectors = checkpoint
             .predecessor_selectors
             .iter()
-            .map(|(text, until)| Ok((initial_checkpoint::parse_stored_selector(text)?, *until)));
+            .map(|(text, until)| Ok((initial_checkpoint::parse_checkpoint_selector(text)?, *until)));
         let predecessor_selectors = predecessor_selectors.collect::<Result<_, Failure>>()?;
         let mut predecessor_relabeling = Vec::new();
         for (encoded, until) in &checkpoint.predecessor_relabeling {
-            predecessor_relabeling.push((Arc::new(spec.with_relabeling(encoded)?), *until));
+            predecessor_relabeling.push((Arc::new(spec.with_decoded_relabeling(encoded)?), *until));
         }
         Ok(Arc::new(Self {
             current_selectors: spec.input_selectors(),
@@ -53,7 +55,8 @@ impl Inputs {
         }))
     }
 
-    /// Returns the prefixes of `range` to which an earlier relabeling applies, longest first.
+    /// Returns the leading sub-ranges of `range` to which the relabeling of an earlier version of
+    /// the aggregation applies, longest first.
     pub(super) fn ranges_with_earlier_relabeling(
         &self,
         range: TimeRange,
@@ -96,7 +99,10 @@ impl Inputs {
 
         let all_matchers = selectors.iter().map(|(matchers, _)| matchers.clone()).collect();
         let visit_once = move |accumulator: &mut T, position: usize, series: &SeriesData| {
-            if !selectors[..position].iter().any(|(matchers, _)| matches_all(matchers, &series.labels)) {
+            if !selectors[..position]
+                .iter()
+                .any(|(matchers, _)| labels_match_all_matchers(matchers, &series.labels))
+            {
                 visit(accumulator, series, selectors[position].1);
             }
         };
@@ -105,15 +111,15 @@ impl Inputs {
 
     /// Returns whether the series was not an input of the aggregation's earlier versions after
     /// `time`.
-    fn is_input_added_by_edit(&self, labels: &Labels, time: i64) -> bool {
+    fn is_new_aggregation_input(&self, labels: &Labels, time: i64) -> bool {
         !self
             .predecessor_selectors
             .iter()
-            .any(|(matchers, until)| *until > time && matches_all(matchers, labels))
+            .any(|(matchers, until)| *until > time && labels_match_all_matchers(matchers, labels))
             || self
                 .predecessor_relabeling
                 .iter()
-                .any(|(spec, until)| *until > time && spec.group_labels(labels).is_none())
+                .any(|(spec, until)| *until > time && spec.grouping_labels_of_input(labels).is_none())
     }
 }
 
@@ -131,16 +137,16 @@ pub(super) struct Partition {
 impl Partition {
     pub(super) const ALL: Self = Self { number: 0, count: 1 };
 
-    pub(super) fn split_in_two(self) -> [Self; 2] {
+    pub(super) fn split_partition_in_two(self) -> [Self; 2] {
         [self.number, self.number + self.count].map(|number| Self { number, count: self.count * 2 })
     }
 
-    fn contains_group(self, spec: &Aggregation, group: &Labels) -> bool {
+    fn contains_output_group(self, spec: &Aggregation, group: &Labels) -> bool {
         if self.count == 1 {
             return true;
         }
-        // Groups that write the same output under different relabelings must share a partition, so
-        // the output labels provide the low bits.
+        // Aggregation groups that write the same output series under different relabelings must
+        // share a hash partition, so the output labels provide the low bits of the hash.
         let output = spec.outputs.first().and_then(|output| spec.output_labels(group, *output));
         let hash =
             group.hash128() << u16::BITS | u128::from(output.as_ref().unwrap_or(group).hash128() as u16);
@@ -179,7 +185,7 @@ impl Cell {
 
         match output {
             Output::Total | Output::TotalPrometheus | Output::Increase | Output::IncreasePrometheus => {
-                series.increase.value.iter().for_each(|increase| self.sum.add_term(increase));
+                series.increase.value.iter().for_each(|increase| self.sum.add_value_to_sum(increase));
             }
             Output::RateSum | Output::RateAvg => {
                 let rate = series
@@ -187,15 +193,15 @@ impl Cell {
                     .value
                     .as_ref()
                     .map(|sum| sum.divided_by(series.elapsed as f64 / 1000.0));
-                rate.iter().for_each(|rate| self.sum.add_term(rate));
+                rate.iter().for_each(|rate| self.sum.add_value_to_sum(rate));
             }
             Output::SumSamples | Output::Avg => {
                 let terms = self.sum.terms + series.samples.terms;
-                series.samples.value.iter().for_each(|sum| self.sum.add_term(sum));
+                series.samples.value.iter().for_each(|sum| self.sum.add_value_to_sum(sum));
                 self.sum.terms = terms;
             }
-            Output::CountSamples => self.sum.add_term(&Float(series.samples.terms as f64)),
-            Output::CountSeries => self.sum.add_term(&Float(1.0)),
+            Output::CountSamples => self.sum.add_value_to_sum(&Float(series.samples.terms as f64)),
+            Output::CountSeries => self.sum.add_value_to_sum(&Float(1.0)),
             Output::Min | Output::Max => match series.extremes {
                 Some((min, _)) if output == Output::Min => self.sum = extreme(f64::min, min),
                 Some((_, max)) => self.sum = extreme(f64::max, max),
@@ -241,15 +247,15 @@ impl OutputGroup {
     }
 }
 
-/// The aggregated inputs of a range of whole intervals.
+/// The result of aggregating the input series over a time range of whole aggregation intervals.
 pub(super) struct AggregatedRange {
     pub(super) spec: Arc<Aggregation>,
     inputs: Arc<Inputs>,
     partition: Partition,
     pub(super) range: TimeRange,
     pub(super) groups: HashMap<Labels, OutputGroup>,
-    /// The aggregated inputs of each range to which an earlier relabeling applies; see
-    /// [`Inputs::ranges_with_earlier_relabeling`].
+    /// The aggregated inputs of each sub-range to which the relabeling of an earlier version of the
+    /// aggregation applies; see [`Inputs::ranges_with_earlier_relabeling`].
     pub(super) relabeled_parts: Vec<AggregatedRange>,
     pub(super) digests: RangeDigests,
     /// The label hashes of the series that were read.
@@ -261,14 +267,15 @@ pub(super) struct AggregatedRange {
     pub(super) ignored_samples: u64,
     /// Whether some sample had the wrong type for all outputs.
     pub(super) has_unusable_samples: bool,
-    /// The number of first counter values that were not counted as an increase.
+    /// The number of counters whose first sample was not counted as an increase, because their
+    /// previous value is unknown.
     pub(super) skipped_first_values: u64,
 }
 
 impl AggregatedRange {
     /// Reads and aggregates the inputs of `range`. Also fills `digests`, whose ranges may begin up
     /// to the lookback earlier. Returns `None` if the result would take too much memory.
-    pub(super) async fn read_and_aggregate(
+    pub(super) async fn read_and_aggregate_inputs(
         store: &dyn AggregationStore,
         (spec, inputs): (&Arc<Aggregation>, &Arc<Inputs>),
         range: TimeRange,
@@ -310,14 +317,14 @@ impl AggregatedRange {
                 return Ok(None);
             }
             if !fold.first_samples.is_empty() {
-                let origins = FirstSample::resolve_initial_increases(
+                let origins = FirstSample::compute_initial_counter_increases(
                     store,
                     spec,
                     std::mem::take(&mut fold.first_samples),
                     read_range,
                 )
                 .await?;
-                fold = run_blocking(move || fold.add_initial_increases(origins, part)).await?;
+                fold = run_blocking(move || fold.add_increases_of_first_samples(origins, part)).await?;
             }
         }
         Ok(Some(fold))
@@ -331,13 +338,14 @@ impl AggregatedRange {
         self.cell_count > MAX_CELLS && self.interval_count() > 1 && self.groups.len() > 1
     }
 
-    /// Adds the samples of `series` that lie in both `part` and `period`, the time in which the
-    /// series counts as an input.
+    /// Aggregates the samples of `series` that lie in both time ranges: `part`, which is being
+    /// read, and `period`, in which the series counts as an input.
     fn add_series(&mut self, series: &SeriesData, part: TimeRange, period: TimeRange) {
         let spec = Arc::clone(&self.spec);
         let intervals = self.interval_count();
-        let Some(labels) =
-            spec.group_labels(&series.labels).filter(|group| self.partition.contains_group(&spec, group))
+        let Some(labels) = spec
+            .grouping_labels_of_input(&series.labels)
+            .filter(|group| self.partition.contains_output_group(&spec, group))
         else {
             return;
         };
@@ -352,10 +360,10 @@ impl AggregatedRange {
             OutputGroup { cells, floats, ..OutputGroup::default() }
         });
         group.is_own |= period == TimeRange::ALL;
-        group.has_added_series |= self.inputs.is_input_added_by_edit(&series.labels, part.after);
+        group.has_added_series |= self.inputs.is_new_aggregation_input(&series.labels, part.after);
 
         let counted = intersect_ranges(part, period);
-        let rows = rows_in_range(series, counted);
+        let rows = sample_indexes_in_time_range(series, counted);
         let mut before = finite_samples(series, 0..rows.start).rev();
         let mut previous = before.next();
         if part.after == self.range.after && period.until > part.after {
@@ -365,12 +373,12 @@ impl AggregatedRange {
         let is_new = |previous: Option<&Point>, time: i64| {
             previous.is_none_or(|(at, _)| time - at > spec.staleness_interval)
         };
-        let counts_increases = spec.outputs.iter().any(|output| output.counts_increases());
+        let counts_increases = spec.outputs.iter().any(|output| output.sums_counter_increases());
         let first_sample = |sample: &Point| FirstSample::new(series, sample, &labels, &self.known_series);
         self.series.extend(counts_increases.then(|| series.labels.hash128() as u64));
         if counts_increases && !rows.is_empty() {
-            // A counter's first sample may lie just before this part of the range, and still count
-            // at the time of its next sample.
+            // A counter's first sample may lie just before the sub-range being read, and still
+            // count at the time of its next sample.
             let first = previous.as_ref().filter(|(time, _)| is_new(before.next().as_ref(), *time));
             self.first_samples.extend(first.map(first_sample));
         }
@@ -401,11 +409,11 @@ impl AggregatedRange {
             match previous.as_ref().filter(|previous| !is_new(Some(previous), time)) {
                 Some((at, before)) => {
                     let increase = value.increase_since(before);
-                    current.increase.add_term(&increase);
+                    current.increase.add_value_to_sum(&increase);
                     // Rates skip gaps longer than the idle timeout, because whether such an old
                     // previous sample is read depends on the range being computed.
                     if time - at <= spec.total_idle_timeout_ms() {
-                        current.recent_increase.add_term(&increase);
+                        current.recent_increase.add_value_to_sum(&increase);
                         current.elapsed += time - at;
                     }
                 }
@@ -413,7 +421,7 @@ impl AggregatedRange {
                 None => {}
             }
 
-            current.samples.add_term(&value);
+            current.samples.add_value_to_sum(&value);
             if let Float(float) = value {
                 let (min, max) = current.extremes.unwrap_or((float, float));
                 current.extremes = Some((min.min(float), max.max(float)));
@@ -435,13 +443,17 @@ impl AggregatedRange {
         if let Some(output) = spec.outputs.iter().position(|output| *output == Output::SumLast) {
             for (end, value) in values_at_interval_ends(series, counted, spec.interval) {
                 if group.accepts_sample_type(&value) {
-                    group.cells[output][position_of(end)].sum.add_term(&value);
+                    group.cells[output][position_of(end)].sum.add_value_to_sum(&value);
                 }
             }
         }
     }
 
-    fn add_initial_increases(mut self, increases: Vec<(Labels, InitialIncrease)>, part: TimeRange) -> Self {
+    fn add_increases_of_first_samples(
+        mut self,
+        increases: Vec<(Labels, InitialIncrease)>,
+        part: TimeRange,
+    ) -> Self {
         for (labels, origin) in increases {
             let (time, increase, is_from_zero) = match origin {
                 InitialIncrease::Continued(time, increase) => (time, increase, false),
@@ -459,8 +471,8 @@ impl AggregatedRange {
             let position = ((time - self.range.after - 1) / self.spec.interval) as usize;
             for (output, cells) in self.spec.outputs.iter().zip(&mut group.cells) {
                 let takes_zero = matches!(output, Output::Total | Output::Increase);
-                if takes_zero || output.counts_increases() && !is_from_zero {
-                    cells[position].sum.add_term(&increase);
+                if takes_zero || output.sums_counter_increases() && !is_from_zero {
+                    cells[position].sum.add_value_to_sum(&increase);
                 }
             }
         }
@@ -475,13 +487,18 @@ fn values_at_interval_ends(
     range: TimeRange,
     interval: i64,
 ) -> impl Iterator<Item = Point> {
-    rows_in_range(series, TimeRange { after: range.after - GAUGE_LOOKBACK, ..range }).flat_map(move |row| {
-        let time = series.timestamps[row];
-        let value = sample_value_at(series, row);
-        let next = series.timestamps.get(row + 1).copied().unwrap_or(i64::MAX);
-        let first_end = (time.max(range.after + 1) + interval - 1).div_euclid(interval) * interval;
-        let limit =
-            if value.is_finite() { next.min(time + GAUGE_LOOKBACK).min(range.until + 1) } else { first_end };
-        (first_end..limit).step_by(interval as usize).map(move |end| (end, value.clone()))
-    })
+    sample_indexes_in_time_range(series, TimeRange { after: range.after - GAUGE_LOOKBACK, ..range }).flat_map(
+        move |row| {
+            let time = series.timestamps[row];
+            let value = sample_value_at(series, row);
+            let next = series.timestamps.get(row + 1).copied().unwrap_or(i64::MAX);
+            let first_end = (time.max(range.after + 1) + interval - 1).div_euclid(interval) * interval;
+            let limit = if value.is_finite() {
+                next.min(time + GAUGE_LOOKBACK).min(range.until + 1)
+            } else {
+                first_end
+            };
+            (first_end..limit).step_by(interval as usize).map(move |end| (end, value.clone()))
+        },
+    )
 }

@@ -1,5 +1,5 @@
-//! Aggregates the history: the inputs from before an aggregation existed. Outputs that are already
-//! stored for that time are kept.
+//! Backfills a stream aggregation from the input samples that predate it. Output samples that are
+//! already stored for that time are kept.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use model::{Failure, TimeRange};
 use super::checkpoint::{SampleDigest, TimeBucket};
 use super::evaluate::Evaluation;
 use super::fold::{AggregatedRange, Partition};
-use super::outputs::{ForeignSpans, WritePurpose, has_stored_outputs};
+use super::outputs::{ForeignSpans, WritePurpose, has_stored_output_samples};
 
 impl Evaluation<'_> {
     /// Protects outputs that an unknown writer stored before this aggregation existed: if there are
     /// any, the whole past is treated as backfill, which keeps stored values.
-    pub(super) async fn preserve_outputs_of_other_writers(&mut self) -> Result<(), Failure> {
+    pub(super) async fn protect_preexisting_output_samples(&mut self) -> Result<(), Failure> {
         let start = self.checkpoint.start;
         let aggregated_until = self.checkpoint.aggregated_until;
         if !self.checkpoint.predecessor_selectors.is_empty() || start == aggregated_until {
@@ -21,10 +21,10 @@ impl Evaluation<'_> {
         }
 
         let last = TimeRange { after: aggregated_until - self.spec.interval, until: aggregated_until };
-        let Some(fold) = self.aggregate_inputs(last, Partition::ALL, Vec::new()).await? else {
+        let Some(fold) = self.aggregate_input_series(last, Partition::ALL, Vec::new()).await? else {
             return Ok(());
         };
-        if has_stored_outputs(
+        if has_stored_output_samples(
             self.store,
             self.spec,
             fold,
@@ -39,11 +39,14 @@ impl Evaluation<'_> {
         Ok(())
     }
 
-    /// Aggregates the inputs from before the aggregation existed, oldest first. Processes at least
-    /// one part, and continues until the evaluation has used up `time_budget`.
-    pub(super) async fn continue_backfill(&mut self, time_budget: Duration) -> Result<(), Failure> {
+    /// Aggregates the input samples from before the aggregation existed, oldest first. Processes at
+    /// least one time subrange, and continues until the evaluation has used up `time_budget`.
+    pub(super) async fn continue_aggregation_backfill(
+        &mut self,
+        time_budget: Duration,
+    ) -> Result<(), Failure> {
         if self.checkpoint.history_until.is_none()
-            || !self.spec.is_upstream_backfill_complete(self.store, self.tenant)?
+            || !self.spec.are_input_aggregations_backfilled(self.store, self.tenant)?
         {
             return Ok(());
         }
@@ -65,8 +68,8 @@ impl Evaluation<'_> {
                     after: if backfilled_until == 0 { after } else { backfilled_until },
                     until: after,
                 };
-                let ranges = self.spec.split_into_bucket_ranges(skipped, self.time);
-                self.checkpoint.insert_buckets(
+                let ranges = self.spec.split_into_time_bucket_ranges(skipped, self.time);
+                self.checkpoint.insert_time_buckets(
                     ranges.into_iter().map(|range| TimeBucket::new(range, SampleDigest::default())),
                 );
                 self.checkpoint.history_until = Some(after);
@@ -74,12 +77,14 @@ impl Evaluation<'_> {
 
             if after < start {
                 let mut stride = self.cache.history_stride;
-                let fold =
-                    self.aggregate_next_subrange(TimeRange { after, until: start }, &mut stride, &[]).await;
+                let fold = self
+                    .aggregate_next_time_subrange(TimeRange { after, until: start }, &mut stride, &[])
+                    .await;
                 self.cache.history_stride = stride;
                 let fold = fold?;
-                // Days without samples are skipped only after a part without any group, because a
-                // `total` output may still continue into the next part.
+                // The backfill skips days without samples only after a time subrange without any
+                // aggregation group, because a `total` output series may still continue into the
+                // next subrange.
                 was_empty = fold.groups.is_empty();
                 if !self.write_backfill_outputs(fold).await? {
                     return Ok(());
@@ -89,33 +94,33 @@ impl Evaluation<'_> {
             if self.checkpoint.history_until == Some(start) {
                 self.checkpoint.history_until = None;
                 self.cache.foreign_spans = ForeignSpans::new();
-                // The `total` outputs after `start` were computed without the backfilled inputs,
-                // and must be recomputed.
+                // The samples of the aggregation's `total` output after `start` were computed
+                // without the backfilled input samples, and must be recomputed.
                 self.checkpoint
-                    .buckets_from(start)
+                    .time_buckets_since(start)
                     .iter_mut()
                     .take(1)
                     .for_each(|bucket| bucket.is_dirty = true);
             }
 
-            self.checkpoint.compact_buckets();
+            self.checkpoint.merge_old_time_buckets();
             self.save_checkpoint().await?;
-            if self.store.evaluation_elapsed() > time_budget {
+            if self.store.time_since_evaluation_start() > time_budget {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Writes the outputs of one part of the backfill. Returns whether storage accepted all of
-    /// them.
+    /// Writes the aggregated samples of one time subrange of the backfill. Returns whether storage
+    /// accepted all of them.
     async fn write_backfill_outputs(&mut self, fold: AggregatedRange) -> Result<bool, Failure> {
         let range = fold.range;
         let tallies = fold.digests.0.clone();
         let is_unusable = fold.has_unusable_samples;
         self.report.record_input_stats(&fold);
         let mut spans = std::mem::take(&mut self.cache.foreign_spans);
-        let written = self.write_outputs(fold, WritePurpose::History(&mut spans)).await;
+        let written = self.write_aggregated_series(fold, WritePurpose::History(&mut spans)).await;
         self.cache.foreign_spans = spans;
         let written = written?;
         if written.rejection.is_some() {
@@ -128,7 +133,7 @@ impl Evaluation<'_> {
         }
         let inherited_gap_until =
             if written.kept_foreign { checkpoint.inherited_gap_until } else { i64::MIN };
-        checkpoint.insert_buckets(tallies.into_iter().map(|(range, tally)| {
+        checkpoint.insert_time_buckets(tallies.into_iter().map(|(range, tally)| {
             let mut bucket = TimeBucket::new(range, tally);
             let lacks_inputs = written.left_out_series || range.after < inherited_gap_until;
             bucket.is_incomplete =

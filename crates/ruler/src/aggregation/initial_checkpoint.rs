@@ -1,5 +1,5 @@
-//! Builds the first checkpoint of an aggregation. An edit creates a new aggregation, which
-//! continues the outputs of its predecessor.
+//! Builds the first checkpoint of an aggregation rule. Editing the rule creates a new aggregation,
+//! which continues the output series of its predecessor.
 
 use model::{Failure, Matcher, TenantId, TimeRange};
 use promql::ParseOptions;
@@ -9,7 +9,7 @@ use super::store::AggregationStore;
 use super::{Aggregation, DAY, exclude_aggregation_outputs, hex_hash, selectors_may_overlap};
 
 /// Parses a selector that is stored in a checkpoint.
-pub(super) fn parse_stored_selector(selector: &str) -> Result<Vec<Matcher>, Failure> {
+pub(super) fn parse_checkpoint_selector(selector: &str) -> Result<Vec<Matcher>, Failure> {
     let matchers = promql::parse_selector(selector, &ParseOptions::default());
     let invalid = |error| Failure::internal(format!("invalid selector in a checkpoint: {error}"));
     Ok(exclude_aggregation_outputs(&matchers.map_err(invalid)?))
@@ -21,7 +21,7 @@ fn checkpoint_key_prefix(tenant: &TenantId, suffix: &str) -> String {
 
 impl Aggregation {
     /// Returns whether all aggregations whose outputs this one reads have finished their backfill.
-    pub(super) fn is_upstream_backfill_complete(
+    pub(super) fn are_input_aggregations_backfilled(
         &self,
         store: &dyn AggregationStore,
         tenant: &TenantId,
@@ -43,7 +43,7 @@ impl Aggregation {
     /// Returns the key prefix that is shared by the checkpoints of all aggregations whose outputs
     /// may have the same names.
     fn checkpoint_key_prefix(&self, tenant: &TenantId) -> String {
-        checkpoint_key_prefix(tenant, &self.name_suffix())
+        checkpoint_key_prefix(tenant, &self.output_metric_name_suffix())
     }
 
     pub(super) fn checkpoint_key(&self, tenant: &TenantId) -> String {
@@ -64,7 +64,7 @@ impl Aggregation {
         };
 
         let mut predecessors = Vec::new();
-        for (key, bytes) in store.list_prefix(&self.checkpoint_key_prefix(tenant))? {
+        for (key, bytes) in store.list_entries_with_key_prefix(&self.checkpoint_key_prefix(tenant))? {
             if self.siblings.iter().chain([&id]).any(|configured| key.ends_with(configured)) {
                 continue;
             }
@@ -72,7 +72,7 @@ impl Aggregation {
             let selectors = checkpoint
                 .selectors
                 .iter()
-                .map(|text| parse_stored_selector(text))
+                .map(|text| parse_checkpoint_selector(text))
                 .collect::<Result<Vec<_>, _>>()?;
             if selectors
                 .iter()
@@ -94,13 +94,17 @@ impl Aggregation {
             relabeling: self.encode_relabeling(),
             aggregated_until: time - self.interval,
             settled_until: time,
-            frozen_until: if self.has_total_outputs() { self.align_to_interval(settled_until) } else { 0 },
+            frozen_until: if self.has_running_total_outputs() {
+                self.align_to_interval(settled_until)
+            } else {
+                0
+            },
             ..Checkpoint::default()
         })
     }
 
     /// Returns the initial checkpoint for an aggregation whose first evaluation is at `time`.
-    pub(super) fn first_checkpoint(&self, predecessors: &[Checkpoint], time: i64) -> Checkpoint {
+    pub(super) fn build_initial_checkpoint(&self, predecessors: &[Checkpoint], time: i64) -> Checkpoint {
         let relabeling = self.encode_relabeling();
         let aggregated_until =
             predecessors.iter().map(|other| other.aggregated_until).fold(time - self.interval, i64::max);
@@ -119,8 +123,9 @@ impl Aggregation {
             .map(|other| other.settled_until)
             .fold(bound, i64::min)
             .max(self.align_to_interval(bound - DAY));
-        // Inherited outputs can be recomputed only if all of them were written with the same
-        // relabeling, which may not be so when aggregations are merged. Otherwise they are frozen.
+        // Outputs of the aggregation's earlier versions can be recomputed only if all of them were
+        // written with the same relabeling, which may not be so when aggregations are merged.
+        // Otherwise they are frozen.
         let has_common_relabeling = |other: &Checkpoint| {
             !other.relabeling.is_null() && latest().all(|third| third.relabeling == other.relabeling)
         };
@@ -152,14 +157,18 @@ impl Aggregation {
         predecessor_selectors.dedup_by(|older, newer| older.0 == newer.0);
 
         let gaps = latest().flat_map(|other| {
-            let buckets =
-                other.buckets.iter().filter(|bucket| bucket.lacks_outputs() && bucket.range.after < start);
+            let buckets = other
+                .buckets
+                .iter()
+                .filter(|bucket| bucket.has_unaggregated_inputs() && bucket.range.after < start);
             let unfinished = (other.history_until.is_some() && other.start < start).then_some(other.start);
             buckets.map(|bucket| bucket.range.until).chain(unfinished)
         });
 
-        let ranges = self
-            .split_into_bucket_ranges(TimeRange { after: start, until: aggregated_until }, aggregated_until);
+        let ranges = self.split_into_time_bucket_ranges(
+            TimeRange { after: start, until: aggregated_until },
+            aggregated_until,
+        );
         let dirty = |range| {
             let mut bucket = TimeBucket::new(range, SampleDigest::default());
             bucket.is_dirty = true;

@@ -12,7 +12,7 @@ use super::checkpoint::Checkpoint;
 use super::fold::{AggregatedRange, Cell, OutputGroup};
 use super::store::{AggregationStore, WriteMode, run_blocking};
 use super::sum::{Point, finite_samples, sample_value_at};
-use super::{Aggregation, AggregationOutput as Output, DAY, SETTLED_SUFFIX, matches_all};
+use super::{Aggregation, AggregationOutput as Output, DAY, SETTLED_SUFFIX, labels_match_all_matchers};
 use crate::sample::SampleValue::{self, Float};
 
 /// A `total` output continues from its last value if its inputs reappear within this time, in ms.
@@ -21,11 +21,12 @@ const RESUMES_WITHIN: i64 = 30 * DAY;
 const MAX_SERIES: usize = 5_000;
 const MAX_SAMPLES: usize = 100_000;
 
-/// For each output series that the backfill has reached, the time range in which another writer has
-/// stored samples.
+/// For each output series that the aggregation's backfill has reached, the time range in which
+/// another writer (an aggregation, rule or sender) has stored samples.
 pub(super) type ForeignSpans = HashMap<Labels, Option<TimeRange>>;
 
-/// The reason for computing a range, which decides what happens to outputs that are already stored.
+/// Why an aggregation computes a time range, which decides what happens to output samples that are
+/// already stored.
 pub(super) enum WritePurpose<'a> {
     /// Writes the outputs of new intervals. Stored values are replaced only if they may be from an
     /// interrupted attempt.
@@ -37,7 +38,7 @@ pub(super) enum WritePurpose<'a> {
     History(&'a mut ForeignSpans),
 }
 
-/// The result of writing the outputs of a range.
+/// The result of writing an aggregation's output series for a time range.
 #[derive(Debug, Default)]
 pub(super) struct WriteOutcome {
     /// The number of samples that were sent to storage.
@@ -47,8 +48,8 @@ pub(super) struct WriteOutcome {
     pub(super) rejection: Option<String>,
     /// The reason why some outputs cannot be stored at all.
     pub(super) conflict: Option<String>,
-    /// Whether stored values of another writer were kept, and whether the kept values lack some
-    /// inputs.
+    /// Whether output values stored by another writer (an aggregation, rule or sender) were kept,
+    /// and whether the kept values omit some of this aggregation's inputs.
     pub(super) kept_foreign: bool,
     pub(super) left_out_series: bool,
     /// The metric names of the relabeled outputs.
@@ -77,7 +78,8 @@ struct SeriesDiff {
     /// The first timestamp at which a different value or a staleness marker is stored.
     differs_from: Option<i64>,
     replaces_value: bool,
-    /// Whether the kept samples of another writer lack some inputs of this series.
+    /// Whether the samples that another writer stored for this output series, and that are kept,
+    /// omit some of its inputs.
     lacks_inputs: bool,
 }
 
@@ -89,10 +91,10 @@ fn stored_samples(series: &SeriesData) -> Option<Vec<Point>> {
     )
 }
 
-fn finite_sample_span(series: &SeriesData) -> Option<TimeRange> {
+fn time_range_of_finite_samples(series: &SeriesData) -> Option<TimeRange> {
     let mut times = finite_samples(series, 0..series.timestamps.len()).map(|(time, _)| time);
     let first = times.next()?;
-    Some(TimeRange::closed(first, times.next_back().unwrap_or(first)))
+    Some(TimeRange::from_inclusive_bounds(first, times.next_back().unwrap_or(first)))
 }
 
 /// Returns the quantile `phi` by the nearest-rank method, as VictoriaMetrics does.
@@ -101,7 +103,11 @@ fn nearest_rank_quantile(sorted: &[f64], phi: f64) -> Option<SampleValue> {
     Some(Float(sorted[(phi * last as f64).round() as usize]))
 }
 
-fn output_value(output: Output, cell: &Cell, zero: Option<&SampleValue>) -> Option<SampleValue> {
+fn aggregated_value_for_interval(
+    output: Output,
+    cell: &Cell,
+    zero: Option<&SampleValue>,
+) -> Option<SampleValue> {
     match output {
         Output::RateAvg | Output::Avg => cell.sum.mean(),
         Output::Increase | Output::IncreasePrometheus => {
@@ -112,7 +118,7 @@ fn output_value(output: Output, cell: &Cell, zero: Option<&SampleValue>) -> Opti
 }
 
 impl Aggregation {
-    fn compute_group_series(
+    fn compute_outputs_for_label_group(
         &self,
         range: TimeRange,
         labels: &Labels,
@@ -122,12 +128,13 @@ impl Aggregation {
         let mut computed = Vec::new();
         for (output, cells) in self.outputs.iter().zip(&group.cells) {
             let mut newest = group.newest_before;
-            let is_live = (1..).zip(cells).filter(|_| output.is_total()).map(|(number, cell): (i64, _)| {
-                newest = newest.max(cell.newest);
-                newest.is_some_and(|newest| {
-                    range.after + number * self.interval - newest < self.total_idle_timeout_ms()
-                })
-            });
+            let is_live =
+                (1..).zip(cells).filter(|_| output.is_running_total()).map(|(number, cell): (i64, _)| {
+                    newest = newest.max(cell.newest);
+                    newest.is_some_and(|newest| {
+                        range.after + number * self.interval - newest < self.total_idle_timeout_ms()
+                    })
+                });
             let is_live: Vec<bool> = is_live.collect();
 
             let mut add = |labels: &Labels, values: Vec<Option<SampleValue>>| {
@@ -148,31 +155,38 @@ impl Aggregation {
             } else {
                 add(
                     labels,
-                    cells.iter().map(|cell| output_value(*output, cell, group.zero.as_ref())).collect(),
+                    cells
+                        .iter()
+                        .map(|cell| aggregated_value_for_interval(*output, cell, group.zero.as_ref()))
+                        .collect(),
                 );
             }
         }
         computed
     }
 
-    /// Returns the output series for the aggregated inputs. For the time before a relabeling edit,
-    /// the series that existed then get their values from the earlier relabeling.
+    /// Returns the output series for the aggregated inputs. If the aggregation's relabeling rules
+    /// were edited, values from before the edit are computed with the earlier rules, for the series
+    /// that existed then.
     fn compute_output_series(
         &self,
         mut fold: AggregatedRange,
         written: &mut WriteOutcome,
     ) -> Vec<ComputedSeries> {
         let parts = std::mem::take(&mut fold.relabeled_parts);
-        let mut computed = self.non_conflicting_series(fold, written);
+        let mut computed = self.compute_outputs_without_label_conflicts(fold, written);
         for part in parts {
             let positions: HashMap<Labels, usize> =
                 computed.iter().map(|series| series.labels.clone()).zip(0..).collect();
             // Label conflicts under an earlier relabeling are not reported again; they were
             // reported while it applied.
-            for earlier in Arc::clone(&part.spec).non_conflicting_series(part, &mut WriteOutcome::default()) {
+            for earlier in Arc::clone(&part.spec)
+                .compute_outputs_without_label_conflicts(part, &mut WriteOutcome::default())
+            {
                 match positions.get(&earlier.labels) {
                     Some(position) => {
-                        written.left_out_series |= computed[*position].replace_first_intervals(earlier)
+                        written.left_out_series |=
+                            computed[*position].overlay_values_of_earlier_relabeling(earlier)
                     }
                     None => computed.push(earlier),
                 }
@@ -183,7 +197,7 @@ impl Aggregation {
 
     /// Returns the output series for the aggregated inputs under this aggregation's relabeling,
     /// except those with conflicting labels.
-    fn non_conflicting_series(
+    fn compute_outputs_without_label_conflicts(
         &self,
         fold: AggregatedRange,
         written: &mut WriteOutcome,
@@ -192,7 +206,7 @@ impl Aggregation {
             fold.groups.keys().map(|group| group.metric_name().to_owned()).collect();
         let groups = fold.groups.into_iter().filter(|(_, group)| group.is_own);
         let mut computed: Vec<ComputedSeries> = groups
-            .flat_map(|(labels, group)| self.compute_group_series(fold.range, &labels, group))
+            .flat_map(|(labels, group)| self.compute_outputs_for_label_group(fold.range, &labels, group))
             .collect();
         if self.output_relabeling.is_empty() && self.quantiles.is_empty() {
             return computed;
@@ -210,7 +224,7 @@ impl Aggregation {
             let problem = if duplicates.contains(labels) {
                 "several outputs have the labels"
             } else if input_names.contains(labels.metric_name())
-                || inputs.iter().any(|matchers| matches_all(matchers, labels))
+                || inputs.iter().any(|matchers| labels_match_all_matchers(matchers, labels))
             {
                 "a query would count both the inputs and the relabeled output"
             } else {
@@ -225,7 +239,7 @@ impl Aggregation {
 }
 
 /// Returns whether any output of `fold` has a stored sample in `range`.
-pub(super) async fn has_stored_outputs(
+pub(super) async fn has_stored_output_samples(
     store: &dyn AggregationStore,
     spec: &Arc<Aggregation>,
     fold: AggregatedRange,
@@ -238,7 +252,10 @@ pub(super) async fn has_stored_outputs(
             .map(|series| series.labels)
             .collect()
     };
-    Ok(!store.read_series(run_blocking(labels).await?, range, finite_sample_span).await?.is_empty())
+    Ok(!store
+        .read_and_map_series(run_blocking(labels).await?, range, time_range_of_finite_samples)
+        .await?
+        .is_empty())
 }
 
 /// The stored data of an output series.
@@ -251,9 +268,10 @@ struct StoredSeries {
 }
 
 impl ComputedSeries {
-    /// Replaces the values of the first intervals with those of `earlier`, computed under an
-    /// earlier relabeling. Returns whether the result omits some inputs of this series.
-    fn replace_first_intervals(&mut self, earlier: Self) -> bool {
+    /// Replaces the values of the first intervals with those of `earlier`, which was computed with
+    /// the aggregation's earlier relabeling rules. Returns whether the result omits some inputs of
+    /// this series.
+    fn overlay_values_of_earlier_relabeling(&mut self, earlier: Self) -> bool {
         let mut differs = false;
         for (own, theirs) in self.values.iter_mut().zip(earlier.values) {
             differs |=
@@ -283,7 +301,7 @@ impl ComputedSeries {
             lacks_inputs: false,
         };
 
-        let hint = if self.output.is_total() { ResetHint::Unknown } else { ResetHint::Gauge };
+        let hint = if self.output.is_running_total() { ResetHint::Unknown } else { ResetHint::Gauge };
         let mut total = stored.base;
         let mut had_value = stored
             .samples
@@ -297,7 +315,7 @@ impl ComputedSeries {
             if stored.foreign_span.is_some_and(|span| span.after < end && end - interval < span.until) {
                 let foreign_value =
                     in_interval.as_ref().map(|(_, value)| value.clone()).filter(SampleValue::is_finite);
-                let base = total.as_ref().filter(|_| self.output.is_total());
+                let base = total.as_ref().filter(|_| self.output.is_running_total());
                 let own_value =
                     value.map(|value| base.and_then(|base| base.checked_add(&value)).unwrap_or(value));
                 let differs = own_value.is_some_and(|own_value| {
@@ -313,10 +331,11 @@ impl ComputedSeries {
             let old = in_interval.filter(|(time, _)| *time == end).map(|(_, value)| value);
             let old_value = old.clone().filter(|value| !value.is_stale_marker());
 
-            let new = if self.output.is_total() {
+            let new = if self.output.is_running_total() {
                 let is_live = self.is_live[position];
                 if let Some(zero) = self.zero.as_ref().filter(|_| is_live) {
-                    // The total restarts from zero if the inputs have changed their type.
+                    // A `total` output restarts from zero if its input samples have changed their
+                    // type (float or histogram).
                     total = total
                         .filter(|total| value.is_none() || total.has_same_type(zero))
                         .or_else(|| Some(zero.clone()));
@@ -408,7 +427,7 @@ impl OutputWriter<'_> {
             };
             let differences =
                 run_blocking(move || computed.into_iter().zip(stored).map(compare).collect()).await?;
-            self.write_differences(differences, range, &mut written).await?;
+            self.write_changed_output_series(differences, range, &mut written).await?;
         }
         Ok(written)
     }
@@ -422,11 +441,15 @@ impl OutputWriter<'_> {
         let start = self.checkpoint.start;
         let labels = || computed.iter().map(|series| series.labels.clone());
         let mut samples = store
-            .read_series(labels().collect(), TimeRange::closed(range.after, range.until), stored_samples)
+            .read_and_map_series(
+                labels().collect(),
+                TimeRange::from_inclusive_bounds(range.after, range.until),
+                stored_samples,
+            )
             .await?;
 
         let mut bases: HashMap<Labels, SampleValue> = HashMap::new();
-        let totals = || computed.iter().filter(|series| series.output.is_total());
+        let totals = || computed.iter().filter(|series| series.output.is_running_total());
         for series in totals() {
             let first = samples.get(&series.labels).and_then(|samples| samples.first());
             let base = first.filter(|(time, value)| *time == range.after && value.is_finite());
@@ -436,20 +459,22 @@ impl OutputWriter<'_> {
         let idle = totals().filter(|series| series.zero.is_some() && !bases.contains_key(&series.labels));
         let idle = idle.map(|series| series.labels.clone()).collect();
         // While the backfill is incomplete, a `total` output must not continue from a backfilled
-        // value, because later parts of the backfill would exceed it.
+        // value, because the values that are backfilled next would exceed it.
         let is_ahead_of_history = self.checkpoint.history_until.is_some() && range.after >= start;
         let oldest = if is_ahead_of_history { start } else { range.after - RESUMES_WITHIN };
-        let latest = store.newest_samples(idle, TimeRange::closed(oldest, range.after)).await?;
+        let latest =
+            store.newest_samples(idle, TimeRange::from_inclusive_bounds(oldest, range.after)).await?;
         bases.extend(latest.into_iter().map(|(labels, (_, value))| (labels, value)));
 
         if range.after == start && !self.checkpoint.predecessor_selectors.is_empty() {
-            // The `total` outputs of earlier Isobar versions lack late samples, but their
-            // `:settled` series include them.
+            // Earlier Isobar versions left late-arriving samples out of a `total` output, but
+            // included them in a companion series with the suffix `:settled`.
             let settled_labels = |labels: &Labels| {
                 labels.with_label(METRIC_NAME, &format!("{}{SETTLED_SUFFIX}", labels.metric_name()))
             };
             let names = totals().map(|series| settled_labels(&series.labels)).collect();
-            let mut latest = store.newest_samples(names, TimeRange::closed(start, start)).await?;
+            let mut latest =
+                store.newest_samples(names, TimeRange::from_inclusive_bounds(start, start)).await?;
             for series in totals() {
                 bases.extend(
                     latest
@@ -462,10 +487,10 @@ impl OutputWriter<'_> {
         if let WritePurpose::History(spans) = &mut self.purpose {
             let unknown: Vec<Labels> = labels().filter(|labels| !spans.contains_key(labels)).collect();
             let mut latest = store
-                .read_series(
+                .read_and_map_series(
                     unknown.clone(),
                     TimeRange { after: range.after, until: start },
-                    finite_sample_span,
+                    time_range_of_finite_samples,
                 )
                 .await?;
             spans.extend(unknown.into_iter().map(|labels| {
@@ -485,7 +510,7 @@ impl OutputWriter<'_> {
         Ok(computed.iter().map(stored).collect())
     }
 
-    async fn write_differences(
+    async fn write_changed_output_series(
         &self,
         differences: Vec<SeriesDiff>,
         range: TimeRange,
@@ -527,7 +552,7 @@ impl OutputWriter<'_> {
             };
             writes.push((
                 changed.into_iter().map(tail).collect(),
-                WriteMode::Replace(TimeRange::closed(from, range.until)),
+                WriteMode::Replace(TimeRange::from_inclusive_bounds(from, range.until)),
             ));
         }
 

@@ -29,20 +29,21 @@ fn is_target_label(name: &str) -> bool {
 
 /// Returns the labels that identify the metric and the target of a series.
 pub(super) fn metric_and_target_labels(labels: &Labels) -> Labels {
-    labels.filter_by_name(is_target_label)
+    labels.filter_labels_by_name(is_target_label)
 }
 
 /// The first samples of new counter series that share a metric name and a set of label names.
 struct RenameCandidates {
     shape: LabelNames,
     positions: Vec<usize>,
-    /// Indexes from label values to positions in the list of first samples, built on demand for
-    /// each subset of the label names.
+    /// For each subset of the label names, built on demand: a map from the values of those labels
+    /// to the matching new series, as positions in the list of their first samples.
     indexes: HashMap<LabelNames, HashMap<Labels, Vec<usize>>>,
 }
 
 impl RenameCandidates {
-    /// Returns the positions of the candidates that equal `labels` in the `common` label names.
+    /// Finds the new series that equal `labels` in the `common` label names, and returns their
+    /// positions in `first_samples`.
     fn find_candidates_matching_labels(
         &mut self,
         first_samples: &[FirstSample],
@@ -50,7 +51,7 @@ impl RenameCandidates {
         common: LabelNames,
     ) -> &[usize] {
         let key = |labels: &Labels, common: &LabelNames| {
-            labels.filter_by_name(|name| common.iter().any(|kept| kept == name))
+            labels.filter_labels_by_name(|name| common.iter().any(|kept| kept == name))
         };
         let lookup_key = key(labels, &common);
         let index = self.indexes.entry(common).or_insert_with_key(|common| {
@@ -67,11 +68,12 @@ impl RenameCandidates {
 pub(super) struct RenamedSeries {
     first_samples: Vec<FirstSample>,
     by_metric: HashMap<String, Vec<RenameCandidates>>,
-    /// Up to three distinct values of each label, per metric and target. They show whether a label
-    /// was changed or distinguishes series.
+    /// Up to three distinct values of each label, per metric and target. Two values suggest that
+    /// the label's value was changed; three mean that the label distinguishes different series.
     values: HashMap<(Labels, String), BTreeSet<String>>,
-    /// Possible renames by a changed value: the position of a first sample, the label in which an
-    /// old series differs from it, and the last sample of that series.
+    /// New series that may continue an old series with one label value changed. Each entry has the
+    /// new series' position in `first_samples`, the changed label's name, and the old series' last
+    /// sample.
     with_other_value: Vec<(usize, String, Point)>,
 }
 
@@ -94,7 +96,7 @@ impl RenamedSeries {
 
     /// Checks whether a new series of the same metric and target continues the old `series` under
     /// different labels, and records the match.
-    pub(super) fn match_renamed_series(&mut self, series: &SeriesData) {
+    pub(super) fn match_old_series_to_renamed_series(&mut self, series: &SeriesData) {
         let labels = &series.labels;
         let shape = label_names(&series.labels);
         // Without an `instance` label, a changed value cannot be distinguished from one pod
@@ -117,7 +119,7 @@ impl RenamedSeries {
                     for position in
                         candidates.find_candidates_matching_labels(&self.first_samples, labels, others)
                     {
-                        let last = self.first_samples[*position].preceding_sample_in(series);
+                        let last = self.first_samples[*position].find_preceding_sample_in_series(series);
                         self.with_other_value.extend(last.map(|last| (*position, (*name).to_owned(), last)));
                     }
                 }
@@ -125,8 +127,9 @@ impl RenamedSeries {
                 for position in
                     candidates.find_candidates_matching_labels(&self.first_samples, labels, common)
                 {
-                    if let Some(last) = self.first_samples[*position].preceding_sample_in(series) {
-                        self.first_samples[*position].set_previous_if_newer(last);
+                    if let Some(last) = self.first_samples[*position].find_preceding_sample_in_series(series)
+                    {
+                        self.first_samples[*position].set_previous_sample_if_newer(last);
                     }
                 }
             }
@@ -143,7 +146,7 @@ impl RenamedSeries {
                 .get(&(metric_and_target_labels(&first.labels), name))
                 .is_some_and(|values| values.len() == 2)
             {
-                first.set_previous_if_newer(last);
+                first.set_previous_sample_if_newer(last);
             }
         }
         self.first_samples

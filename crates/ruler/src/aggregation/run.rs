@@ -9,7 +9,7 @@ use model::time::format_rfc3339;
 use model::{Failure, Labels, Matcher, Sample, TimeRange};
 
 use super::checkpoint::Checkpoint;
-use super::evaluate::{EvaluationTarget, Report, evaluate_aggregation};
+use super::evaluate::{EvaluationTarget, Report, evaluate_stream_aggregation};
 use super::store::{AggregationStore, WriteMode};
 use super::sum::Point;
 use super::{Aggregation, DAY};
@@ -27,24 +27,24 @@ struct ClusterStore<'a> {
 impl ClusterStore<'_> {
     /// Fails if a long evaluation must stop because of a reload, a shutdown or a takeover by
     /// another node.
-    async fn check_group_ownership(&self) -> Result<(), Failure> {
-        if self.group.stop.is_cancelled() && self.evaluation_elapsed() > Duration::from_secs(1) {
+    async fn fail_if_stopped_or_taken_over(&self) -> Result<(), Failure> {
+        if self.group.stop.is_cancelled() && self.time_since_evaluation_start() > Duration::from_secs(1) {
             return Err(Failure::internal("the aggregation was stopped"));
         }
-        if !self.group.confirm_claim(&mut *self.due.lock().await).await {
-            return Err(taken_over_error());
+        if !self.group.confirm_evaluation_claim(&mut *self.due.lock().await).await {
+            return Err(aggregation_taken_over_error());
         }
         Ok(())
     }
 }
 
-fn taken_over_error() -> Failure {
+fn aggregation_taken_over_error() -> Failure {
     Failure::internal("another node has continued the aggregation")
 }
 
 /// Returns the reason why samples were rejected, ignoring samples that are past retention or
 /// already stored.
-fn rejection_reason(mut report: WriteReport) -> Option<String> {
+fn sample_rejection_reason(mut report: WriteReport) -> Option<String> {
     report
         .examples
         .retain(|reason, _| ![RejectReason::TooOld, RejectReason::DuplicateTimestamp].contains(reason));
@@ -61,7 +61,7 @@ impl AggregationStore for ClusterStore<'_> {
         let shared = &self.group.shared;
         let tenant = &self.group.group.tenant;
         Box::pin(async move {
-            self.check_group_ownership().await?;
+            self.fail_if_stopped_or_taken_over().await?;
             let _permit = shared.eval_permits.request_permit(tenant).wait_until_granted().await;
             shared.queries.scan_series(tenant, selectors, range, visit).await
         })
@@ -97,12 +97,12 @@ impl AggregationStore for ClusterStore<'_> {
 
         let sink = &self.group.shared.sink;
         Box::pin(async move {
-            self.check_group_ownership().await?;
+            self.fail_if_stopped_or_taken_over().await?;
             let reports = match mode {
-                WriteMode::Replace(range) => sink.replace_range(batch, range).await?,
+                WriteMode::Replace(range) => sink.replace_samples_in_range(batch, range).await?,
                 WriteMode::Append | WriteMode::Backfill => vec![sink.write(batch).await?],
             };
-            Ok(reports.into_iter().find_map(rejection_reason))
+            Ok(reports.into_iter().find_map(sample_rejection_reason))
         })
     }
 
@@ -110,7 +110,7 @@ impl AggregationStore for ClusterStore<'_> {
         self.group.shared.coordination.get(key)
     }
 
-    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    fn list_entries_with_key_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         self.group.shared.coordination.list_prefix(prefix)
     }
 
@@ -121,17 +121,21 @@ impl AggregationStore for ClusterStore<'_> {
         new_value: Vec<u8>,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let changed = self.group.shared.coordination.compare_and_set(key, expected, Some(new_value));
-        Box::pin(async move { changed.await?.then_some(()).ok_or_else(taken_over_error) })
+        Box::pin(async move { changed.await?.then_some(()).ok_or_else(aggregation_taken_over_error) })
     }
 
-    fn evaluation_elapsed(&self) -> Duration {
+    fn time_since_evaluation_start(&self) -> Duration {
         self.group.shared.clock.monotonic_time().saturating_sub(self.started)
     }
 }
 
 impl RunningGroup {
     /// Runs one evaluation of an aggregation. Returns the number of output samples.
-    pub(crate) async fn run_aggregation(&self, spec: &Arc<Aggregation>, due: DueEvaluation) -> usize {
+    pub(crate) async fn evaluate_aggregation_once(
+        &self,
+        spec: &Arc<Aggregation>,
+        due: DueEvaluation,
+    ) -> usize {
         let shared = &self.shared;
         let tenant = &self.group.tenant;
         let time = due.eval_time - spec.delay;
@@ -147,10 +151,11 @@ impl RunningGroup {
         let attempt = || async {
             let mut cache = self.aggregation_cache.lock().await;
             let mut report = report.lock().await;
-            let checkpoint = evaluate_aggregation(&cluster, target, time, &mut cache, &mut report).await?;
+            let checkpoint =
+                evaluate_stream_aggregation(&cluster, target, time, &mut cache, &mut report).await?;
             let recorded = shared.recorded_names.read().get(tenant).cloned().unwrap_or_default();
             let names = (&*recorded, std::mem::take(&mut report.relabeled_names));
-            spec.publish_watermark(&cluster, tenant, &checkpoint, names).await?;
+            spec.publish_input_expiry_watermark(&cluster, tenant, &checkpoint, names).await?;
             Ok(checkpoint)
         };
         let outcome = self.retry_until_deadline(due.retry_until, None, || Box::pin(attempt())).await;
@@ -164,7 +169,7 @@ impl RunningGroup {
         self.record_rule_health(
             0,
             started_ms,
-            cluster.evaluation_elapsed(),
+            cluster.time_since_evaluation_start(),
             due.eval_time,
             error.unwrap_or_default(),
         );
@@ -197,8 +202,10 @@ impl RunningGroup {
         }
 
         let oldest = checkpoint.buckets.first().map_or(time, |bucket| bucket.range.after);
-        let gap =
-            checkpoint.first_output_gap().filter(|_| spec.keep_input_for > 0).map(|gap| gap.max(oldest));
+        let gap = checkpoint
+            .earliest_time_with_missing_output()
+            .filter(|_| spec.keep_input_for > 0)
+            .map(|gap| gap.max(oldest));
         let days =
             gap.map_or(0, |gap| ((time - spec.keep_input_for).div_euclid(DAY) - gap.div_euclid(DAY)).max(0));
         let previous_days = self.shared.metrics.retained_days.get_or_create(&self.label).set(days);

@@ -17,17 +17,17 @@ const SERIES_PER_SELECTOR: usize = 250;
 /// The maximum size of a generated regex in bytes. A label whose values exceed it is left out of
 /// the selector.
 const MAX_PATTERN_BYTES: usize = 32 << 10;
-/// The number of samples that one read should return.
+/// The number of input samples that one storage read of an aggregation should return.
 const SAMPLES_PER_READ: u64 = 4_000_000;
 
-/// How output samples are written to storage.
+/// How an aggregation's output samples are written to storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteMode {
-    /// The samples continue their series, and remote write forwards them.
+    /// The samples are appended to their series, and are also forwarded by remote write.
     Append,
     /// The samples are backfilled at past timestamps.
     Backfill,
-    /// The samples replace everything that their series have in the range.
+    /// The samples replace all stored samples of their series in this time range.
     Replace(TimeRange),
 }
 
@@ -57,7 +57,7 @@ pub(super) trait AggregationStore: Send + Sync {
 
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure>;
 
-    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
+    fn list_entries_with_key_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
 
     /// Sets `key` to `new_value`. Fails unless its current value is `expected`.
     fn compare_and_set(
@@ -68,7 +68,7 @@ pub(super) trait AggregationStore: Send + Sync {
     ) -> BoxFuture<'_, Result<(), Failure>>;
 
     /// Returns the time since the evaluation began.
-    fn evaluation_elapsed(&self) -> Duration;
+    fn time_since_evaluation_start(&self) -> Duration;
 }
 
 impl dyn AggregationStore + '_ {
@@ -96,7 +96,7 @@ impl dyn AggregationStore + '_ {
     }
 
     /// Returns the result of `extract` for each of `series` that has samples in `range`.
-    pub(super) async fn read_series<T: Send + 'static>(
+    pub(super) async fn read_and_map_series<T: Send + 'static>(
         &self,
         mut series: Vec<Labels>,
         range: TimeRange,
@@ -122,7 +122,7 @@ impl dyn AggregationStore + '_ {
         series: Vec<Labels>,
         range: TimeRange,
     ) -> Result<HashMap<Labels, Point>, Failure> {
-        self.read_series(series, range, |series| {
+        self.read_and_map_series(series, range, |series| {
             finite_samples(series, 0..series.timestamps.len()).next_back()
         })
         .await
@@ -153,8 +153,8 @@ impl dyn AggregationStore + '_ {
     }
 }
 
-/// The length of the time range that the next read covers, in ms. It adapts to the density of the
-/// input samples.
+/// The length of the time range that an aggregation's next storage read covers, in ms. It adapts to
+/// the density of the input samples.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadLength(i64);
 
@@ -166,12 +166,13 @@ impl Default for ReadLength {
 
 impl ReadLength {
     /// Returns the read length as a positive multiple of `interval`, in ms.
-    pub(super) fn aligned_length(self, interval: i64) -> i64 {
+    pub(super) fn read_length_aligned_to_interval(self, interval: i64) -> i64 {
         (self.0 / interval).max(1) * interval
     }
 
-    /// Adjusts the read length after a read of `length` ms that returned `samples` samples.
-    pub(super) fn adapt_to_sample_count(&mut self, length: i64, samples: u64) {
+    /// Adjusts the time range of the next storage read, after a read of `length` ms that returned
+    /// `samples` samples.
+    pub(super) fn adapt_read_length_to_sample_count(&mut self, length: i64, samples: u64) {
         if samples > SAMPLES_PER_READ {
             self.0 = self.0.min(length) / 2;
         } else if samples < SAMPLES_PER_READ / 2 && length > self.0 / 2 {
@@ -179,8 +180,9 @@ impl ReadLength {
         }
     }
 
-    /// Shrinks the read length after a read of `length` ms that failed or did not fit in memory.
-    pub(super) fn shrink_after_failure(&mut self, length: i64) {
+    /// Shrinks the time range of the next storage read, after a read of `length` ms that failed or
+    /// did not fit in memory.
+    pub(super) fn shrink_read_length_after_failure(&mut self, length: i64) {
         self.0 = self.0.min(length) / 4;
     }
 }
@@ -197,10 +199,13 @@ pub(super) async fn run_blocking<T: Send + 'static>(
 pub(super) fn selectors_for_series(series: &mut [Labels]) -> Vec<Vec<Matcher>> {
     series.sort_unstable_by(|a, b| (a.metric_name(), a.as_bytes()).cmp(&(b.metric_name(), b.as_bytes())));
     let metrics = series.chunk_by(|a, b| a.metric_name() == b.metric_name());
-    metrics.flat_map(|metric| metric.chunks(SERIES_PER_SELECTOR)).map(covering_selector).collect()
+    metrics
+        .flat_map(|metric| metric.chunks(SERIES_PER_SELECTOR))
+        .map(selector_matching_given_series)
+        .collect()
 }
 
-fn covering_selector(series: &[Labels]) -> Vec<Matcher> {
+fn selector_matching_given_series(series: &[Labels]) -> Vec<Matcher> {
     let mut by_name: BTreeMap<&str, (usize, BTreeSet<&str>)> = BTreeMap::new();
     for (name, value) in series.iter().flatten() {
         let (count, values) = by_name.entry(name).or_default();

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use engine::histograms::{add_or_subtract, divided_histogram, is_reset_ignoring_hint};
+use engine::histograms::{add_or_subtract_histograms, divided_histogram, is_reset_ignoring_hint};
 use model::TimeRange;
 use model::histogram::ResetHint;
 use model::seam::SeriesData;
@@ -13,7 +13,7 @@ use crate::sample::SampleValue::{self, Float, Histogram};
 /// A timestamp in ms and a value.
 pub(super) type Point = (i64, SampleValue);
 
-/// Returns the value in a row of a series, which may be a staleness marker.
+/// Returns the value of the sample at an index of a series. It may be a staleness marker.
 pub(super) fn sample_value_at(series: &SeriesData, row: usize) -> SampleValue {
     match series.histograms.binary_search_by_key(&row, |(row, _)| *row as usize) {
         Ok(position) => Histogram(Arc::clone(&series.histograms[position].1)),
@@ -21,7 +21,7 @@ pub(super) fn sample_value_at(series: &SeriesData, row: usize) -> SampleValue {
     }
 }
 
-/// Returns the finite samples in the given rows of a series.
+/// Returns the finite samples at the given indexes of a series.
 pub(super) fn finite_samples(
     series: &SeriesData,
     rows: Range<usize>,
@@ -30,8 +30,8 @@ pub(super) fn finite_samples(
         .filter(|(_, value)| value.is_finite())
 }
 
-/// Returns the rows of a series whose timestamps are in `range`.
-pub(super) fn rows_in_range(series: &SeriesData, range: TimeRange) -> Range<usize> {
+/// Returns the indexes of a series' samples whose timestamps are in `range`.
+pub(super) fn sample_indexes_in_time_range(series: &SeriesData, range: TimeRange) -> Range<usize> {
     let up_to = |time: i64| series.timestamps.partition_point(|at| *at <= time);
     up_to(range.after)..up_to(range.until.max(range.after))
 }
@@ -56,7 +56,9 @@ impl SampleValue {
     pub(super) fn checked_add(&self, other: &Self) -> Option<Self> {
         match (self, other) {
             (Float(a), Float(b)) => Some(Float(a + b)),
-            (Histogram(a), Histogram(b)) => Some(Histogram(Arc::new(add_or_subtract(a, b, false).ok()?))),
+            (Histogram(a), Histogram(b)) => {
+                Some(Histogram(Arc::new(add_or_subtract_histograms(a, b, false).ok()?)))
+            }
             _ => None,
         }
     }
@@ -66,7 +68,7 @@ impl SampleValue {
         match (self, previous) {
             (Float(now), Float(before)) if now >= before => Float(now - before),
             (Histogram(now), Histogram(before)) if !is_reset_ignoring_hint(now, before) => {
-                add_or_subtract(now, before, true)
+                add_or_subtract_histograms(now, before, true)
                     .map_or_else(|_| self.clone(), |increase| Histogram(Arc::new(increase)))
             }
             _ => self.clone(),
@@ -130,9 +132,9 @@ pub(super) struct ValueSum {
 }
 
 impl ValueSum {
-    /// Adds a term to the sum. A term of another type is skipped; the caller has already counted it
-    /// as ignored.
-    pub(super) fn add_term(&mut self, term: &SampleValue) {
+    /// Adds a value to the sum. A float is skipped in a sum of histograms, and so is any other
+    /// incompatible value; the caller has already counted it as ignored.
+    pub(super) fn add_value_to_sum(&mut self, term: &SampleValue) {
         if let Some(sum) = self.value.as_ref().map_or_else(|| Some(term.clone()), |sum| sum.checked_add(term))
         {
             (self.value, self.terms) = (Some(sum), self.terms + 1);

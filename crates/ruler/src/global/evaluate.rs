@@ -58,7 +58,8 @@ impl RunningGroup {
             Err(error) => self.outcome_for_failed_evaluation(rule, previous_state, due, error),
         };
 
-        // An alert must not expire on arrival because its query took long.
+        // Extend the end time of firing alerts, so that a slow rule query does not make them expire
+        // on arrival at the Alertmanager.
         let period = self.group.interval.max(shared.settings.resend_delay);
         for alert in outcome.alerts_to_send.iter_mut().filter(|alert| alert.ends_at > alert.evaluated_at) {
             alert.ends_at = alert.ends_at.max(shared.clock.now_ms() + (VALID_PERIODS - 1) * period);
@@ -79,8 +80,8 @@ impl RunningGroup {
     ) -> Result<(Vec<Sample>, Coverage), Failure> {
         let time = due.eval_time - self.group.query_offset;
         let is_strict = self.group.scope == RuleScope::Global;
-        let sources = self.shared.global_recordings.read().resolve_source_series(&self.group, rule);
-        self.mark_caught_up_regions(&sources, state, time).await;
+        let sources = self.shared.global_recordings.read().find_raw_series_behind_rule(&self.group, rule);
+        self.mark_regions_with_delivered_backlog(&sources, state, time).await;
 
         let last_read = time - self.group.interval;
         let attempts = AtomicUsize::new(0);
@@ -107,7 +108,7 @@ impl RunningGroup {
             return Err(Failure::unavailable("ingestion was unavailable at this time", Duration::ZERO));
         }
 
-        self.record_unobserved_outages(state, &coverage);
+        self.record_region_outages_between_evaluations(state, &coverage);
         let lagging = state.outages.lagging_regions(&sources, &coverage.regions, time);
         if is_strict
             && let Some(region) = self.find_region_without_new_samples(&sources, &state.outages, time).await
@@ -122,8 +123,9 @@ impl RunningGroup {
         Ok((samples, coverage))
     }
 
-    /// Records the outages since the rule's last evaluation that none of its queries encountered.
-    fn record_unobserved_outages(&self, state: &mut RuleState, coverage: &Coverage) {
+    /// Records the region outages since the rule's last evaluation that none of the rule's queries
+    /// encountered.
+    fn record_region_outages_between_evaluations(&self, state: &mut RuleState, coverage: &Coverage) {
         let evidence = state.alerts.values().filter_map(|alert| alert.evidence.as_ref());
         let mut read_regions: BTreeSet<&String> = evidence.flat_map(|evidence| &evidence.regions).collect();
         read_regions.extend(state.coverage.with_data.iter().chain(&coverage.with_data));
@@ -145,8 +147,8 @@ impl RunningGroup {
         due: DueEvaluation,
         error: String,
     ) -> Outcome {
-        // A failed evaluation may hide an outage of any region that an active alert depends on,
-        // unless an outage that explains the failure is already recorded.
+        // A failed rule evaluation may hide a region outage. So record an outage of every region
+        // that an active alert depends on, unless a recorded outage already explains the failure.
         let now = self.shared.clock.now_ms();
         let active = state.alerts.values().filter(|alert| alert.state != AlertState::Inactive);
         let is_explained = !state.outages.is_empty();
@@ -155,7 +157,7 @@ impl RunningGroup {
         }
 
         state.coverage = Coverage::default();
-        outcome_for_failed_query(&self.group, rule, state, self.evaluation_timing(due, None), error)
+        outcome_for_failed_query(&self.group, rule, state, self.eval_time_with_resend_delay(due, None), error)
     }
 }
 
@@ -175,7 +177,7 @@ impl RuleState {
             seen.join(", "),
             missing.join(", ")
         );
-        let unconfirmed = self.alerts.values().filter(|alert| alert.is_unconfirmed()).count();
+        let unconfirmed = self.alerts.values().filter(|alert| alert.is_alert_state_unconfirmed()).count();
         if unconfirmed > 0 {
             text += &format!("; alerts that cannot resolve without them: {unconfirmed}");
         }

@@ -18,8 +18,8 @@ const MINUTE: i64 = 60_000;
 /// not resumed after twice the length of the outage is considered ended.
 const MIN_BACKLOG_WAIT: i64 = 2 * MINUTE;
 const MAX_BACKLOG_WAIT: i64 = 30 * MINUTE;
-/// The step and the maximum range, in ms, with which this cluster's ingestion is checked before an
-/// evaluation.
+/// The step and the maximum range, in ms, of the check for gaps in this cluster's own ingestion
+/// that precedes a rule evaluation.
 const OWN_CHECK_STEP: i64 = 2_000;
 const OWN_CHECK_RANGE: i64 = 10 * MINUTE;
 
@@ -86,7 +86,7 @@ impl Outage {
     /// the outage, and for those with a sample after it.
     fn queries_before_and_after_outage(&self, sources: &SourceSeries, time: i64) -> Vec<(String, String)> {
         let format_matcher = |matcher: &Matcher| {
-            format!("{}{}{}", quote(matcher.name()), matcher.op().as_str(), quote(matcher.value()))
+            format!("{}{}{}", quote(matcher.name()), matcher.match_op().as_str(), quote(matcher.value()))
         };
         let region = Matcher::equal(REGION_LABEL, &self.region);
         let queries = sources.selectors.iter().map(|matchers| {
@@ -101,7 +101,7 @@ impl Outage {
 impl RunningGroup {
     /// Determines which recovered regions have received their backlog by `time`. Must run before
     /// the rule's query reads those regions.
-    pub(super) async fn mark_caught_up_regions(
+    pub(super) async fn mark_regions_with_delivered_backlog(
         &self,
         sources: &SourceSeries,
         state: &mut RuleState,
@@ -182,7 +182,7 @@ impl RunningGroup {
             .rev()
             .step_by(OWN_CHECK_STEP as usize);
         for time in times.filter(|_| last_eval_time > 0).collect::<Vec<_>>() {
-            if !self.shared.coordination.was_ingesting(time).await {
+            if !self.shared.coordination.was_cluster_ingesting_at(time).await {
                 *self.own_outage.lock() = Some(last_eval_time..(time + OWN_CHECK_STEP).min(eval_time));
                 return;
             }

@@ -18,11 +18,11 @@ use crate::evaluation::{Alert, AlertState, RuleState};
 use crate::group::RunningGroup;
 use crate::keep_firing::key_prefixes_by_rule;
 use crate::restore::LastSample;
-use crate::resume::state_from_alert_series;
+use crate::resume::rule_state_from_alert_series;
 use crate::rule::{Group, Rule};
 
-/// The extra delay between two evaluations, beyond the group's interval, above which a region
-/// outage may have gone unnoticed, in ms.
+/// If two evaluations of a rule group are further apart than its interval plus this many ms, a
+/// region outage between them may have gone unnoticed.
 const MAX_EVALUATION_GAP: i64 = 10_000;
 
 type Pairs = Vec<(String, String)>;
@@ -122,7 +122,7 @@ impl RunningGroup {
         let mut states = join_all(group.rules.iter().map(|rule| async move {
             let mut state = RuleState {
                 last_eval_time,
-                ..state_from_alert_series(group, rule, last_eval_time, alert_samples)
+                ..rule_state_from_alert_series(group, rule, last_eval_time, alert_samples)
             };
             // Keeps only the firing alerts that belong to this rule, because another rule or group
             // may have alerts of the same name.
@@ -138,7 +138,7 @@ impl RunningGroup {
             let current =
                 alert_samples.iter().filter(|(.., value)| !is_stale(*value)).map(|(labels, ..)| labels);
             let mut series: BTreeSet<Labels> = current.filter(is_own).cloned().collect();
-            series.extend(self.read_recorded_series(rule, last_eval_time).await);
+            series.extend(self.read_recording_rule_series(rule, last_eval_time).await);
             state.series = Arc::new(series);
             state
         }))
@@ -155,7 +155,7 @@ impl RunningGroup {
         for (index, prefix) in
             key_prefixes_by_rule(group, &firing_alerts_key_prefix(&self.group), Rule::is_alerting)
         {
-            for (labels, mut alert) in self.read_recorded_alerts(&prefix, last_eval_time) {
+            for (labels, mut alert) in self.read_stored_firing_alerts(&prefix, last_eval_time) {
                 if ended.get(&labels).is_none_or(|at| *at < alert.active_at) {
                     alert.fired_at = Some(
                         group.firing_start_time(&group.rules[index], alert.active_at).min(last_eval_time),
@@ -177,7 +177,7 @@ impl RunningGroup {
         states
     }
 
-    fn read_recorded_alerts(&self, prefix: &str, last_eval_time: i64) -> Vec<(Labels, Alert)> {
+    fn read_stored_firing_alerts(&self, prefix: &str, last_eval_time: i64) -> Vec<(Labels, Alert)> {
         let group = &self.group.name;
         let records = self.shared.coordination.list_prefix(prefix).unwrap_or_else(|error| {
             tracing::error!(%group, %error, "failed to read the evidence of global alerts; they resolve only on complete results");
@@ -194,7 +194,7 @@ impl RunningGroup {
 
     /// Returns the series that a recording rule wrote at `last_eval_time`, so that those which end
     /// now get a staleness marker.
-    async fn read_recorded_series(&self, rule: &Rule, last_eval_time: i64) -> Vec<Labels> {
+    async fn read_recording_rule_series(&self, rule: &Rule, last_eval_time: i64) -> Vec<Labels> {
         if rule.is_alerting() {
             return Vec::new();
         }
@@ -206,7 +206,11 @@ impl RunningGroup {
         match self
             .shared
             .queries
-            .last_samples(&self.group.tenant, matchers, TimeRange::closed(time, time))
+            .query_last_sample_per_series(
+                &self.group.tenant,
+                matchers,
+                TimeRange::from_inclusive_bounds(time, time),
+            )
             .await
         {
             Ok(samples) => samples

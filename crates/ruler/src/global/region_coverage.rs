@@ -31,11 +31,12 @@ pub struct Coverage {
     pub unavailable: BTreeSet<String>,
     /// The regions that responded, but warned of a partial result.
     pub degraded: BTreeSet<String>,
-    /// The regions whose data is missing from many older samples of the recorded series that were
-    /// read, but not from the newest samples.
+    /// The regions whose data is missing from many older samples of the recording rule outputs that
+    /// the query read, but not from their newest samples.
     pub gaps: BTreeSet<String>,
-    /// All incomplete regions: `unavailable`, `degraded` and `gaps`, those missing from the newest
-    /// recorded samples, and those that have not caught up.
+    /// All regions whose data is incomplete in the result: those in `unavailable`, `degraded` and
+    /// `gaps`, those missing from the newest samples of recording rule outputs, and those that have
+    /// not caught up.
     pub missing: BTreeSet<String>,
     /// The errors and warnings of the regions.
     pub warnings: String,
@@ -48,8 +49,8 @@ pub struct Evidence {
     pub at: i64,
     /// The regions that have returned data while the alert was active.
     pub regions: BTreeSet<String>,
-    /// The subset of `regions` that warned of a partial result every time. A store that always
-    /// warns must not keep an alert firing.
+    /// The subset of `regions` that warned of a partial result in every evaluation. They are
+    /// tracked so that a region that always warns cannot keep an alert firing.
     pub degraded: BTreeSet<String>,
     /// The regions that were missing only from older recorded samples ([`Coverage::gaps`]). Gaps
     /// that already existed while the alert was active do not prevent its resolution.
@@ -97,7 +98,7 @@ impl Coverage {
 impl Alert {
     /// Records that the alert's condition is still true, and adds the regions of this evaluation to
     /// those that the alert depends on.
-    pub(crate) fn confirm_still_active(&mut self, mut evidence: Evidence) {
+    pub(crate) fn confirm_alert_still_active(&mut self, mut evidence: Evidence) {
         match &self.evidence {
             Some(previous) => {
                 evidence.degraded.retain(|region| {
@@ -124,7 +125,7 @@ impl Alert {
 
     /// Records that the alert is absent from a result. Returns whether that result includes all
     /// regions that the alert depends on.
-    pub(crate) fn try_confirm_condition_cleared(&mut self, coverage: &Coverage, eval_time: i64) -> bool {
+    pub(crate) fn try_confirm_alert_resolved(&mut self, coverage: &Coverage, eval_time: i64) -> bool {
         let unknown = || Evidence { regions: coverage.missing.clone(), ..Evidence::default() };
         let previous = self.evidence.clone().unwrap_or_else(unknown);
         let is_as_before = |region: &String| {
@@ -132,7 +133,7 @@ impl Alert {
                 || previous.gaps.contains(region) && coverage.gaps.contains(region)
         };
         if !previous.regions.intersection(&coverage.missing).all(is_as_before) {
-            self.mark_unconfirmed();
+            self.mark_alert_state_unconfirmed();
             return false;
         }
 
@@ -144,7 +145,7 @@ impl Alert {
     /// Records that an evaluation could not determine the alert's state. The alert is then resent
     /// at once, because Isobar's Alertmanager stops repeating notifications for an unconfirmed
     /// alert.
-    pub(crate) fn mark_unconfirmed(&mut self) {
+    pub(crate) fn mark_alert_state_unconfirmed(&mut self) {
         if let Some(evidence) = self.evidence.as_mut().filter(|evidence| evidence.is_current) {
             evidence.is_current = false;
             self.last_sent_at = None;
@@ -153,7 +154,7 @@ impl Alert {
 
     /// Returns whether the alert is pending or firing only because no newer complete result is
     /// known.
-    pub(crate) fn is_unconfirmed(&self) -> bool {
+    pub(crate) fn is_alert_state_unconfirmed(&self) -> bool {
         self.state != AlertState::Inactive
             && self.evidence.as_ref().is_some_and(|evidence| !evidence.is_current)
     }
@@ -218,11 +219,15 @@ mod tests {
         {
             let mut alert = Alert::new_pending(Labels::empty(), 0.0, 0);
             firing.iter().for_each(|coverage| {
-                alert.confirm_still_active(coverage.region_dependencies_of_sample(&tree, &Labels::empty(), 0))
+                alert.confirm_alert_still_active(coverage.region_dependencies_of_sample(
+                    &tree,
+                    &Labels::empty(),
+                    0,
+                ))
             });
             assert_eq!(
                 [&healthy, &warning, &down]
-                    .map(|coverage| alert.clone().try_confirm_condition_cleared(coverage, 1)),
+                    .map(|coverage| alert.clone().try_confirm_alert_resolved(coverage, 1)),
                 expected
             );
         }

@@ -11,7 +11,7 @@ use model::seam::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::batching::may_read_output;
+use crate::batching::may_read_output_of_rule;
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::templates::TemplateEnvironment;
 use crate::{Health, RuleScope};
@@ -29,7 +29,7 @@ enum RuleStatus {
     /// The rule finished, and this number of samples was stored.
     Stored(usize),
     StillRunning,
-    /// Another node has taken the group over.
+    /// Another node has taken over the evaluation of the rule group.
     TakenOver,
 }
 
@@ -38,8 +38,9 @@ impl RunningGroup {
     pub(crate) fn init_global_rule_schedule(&self) -> Vec<ScheduledRule<'_>> {
         let rules = if self.group.scope == RuleScope::Local { &[] } else { &self.group.rules[..] };
         let schedule = |index: usize| {
-            let inputs =
-                (0..index).filter(|earlier| may_read_output(&rules[index], &rules[*earlier])).collect();
+            let inputs = (0..index)
+                .filter(|earlier| may_read_output_of_rule(&rules[index], &rules[*earlier]))
+                .collect();
             ScheduledRule { index, inputs, running: None }
         };
         (0..rules.len()).map(schedule).collect()
@@ -80,7 +81,7 @@ impl RunningGroup {
         let mut is_complete = !is_late;
         for rule in &self.rules {
             let (state, report) = &*rule.lock();
-            unconfirmed += state.alerts.values().filter(|alert| alert.is_unconfirmed()).count();
+            unconfirmed += state.alerts.values().filter(|alert| alert.is_alert_state_unconfirmed()).count();
             is_complete &= report.health == Health::Ok && state.coverage.missing.is_empty();
         }
 
@@ -109,10 +110,10 @@ impl RunningGroup {
                 return RuleStatus::StillRunning;
             };
 
-            if !self.confirm_claim(&mut due).await {
+            if !self.confirm_evaluation_claim(&mut due).await {
                 return RuleStatus::TakenOver;
             }
-            let samples = self.apply_rule_results(vec![result], started, template_env).await;
+            let samples = self.send_alerts_and_store_samples(vec![result], started, template_env).await;
             if started.eval_time == due.eval_time {
                 return RuleStatus::Stored(samples);
             }

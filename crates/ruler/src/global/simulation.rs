@@ -47,8 +47,8 @@ fn no_notification_is_lost_and_no_alert_is_falsely_resolved() {
     let mut tally = invariants::ScenarioCounts::default();
     for seed in first..first + count {
         let world = simulate_seed(seed);
-        if let Err(error) = invariants::check_invariants(&world, &mut tally) {
-            panic!("seed {seed}: {error}\n{}", world.describe_run());
+        if let Err(error) = invariants::check_notification_invariants(&world, &mut tally) {
+            panic!("seed {seed}: {error}\n{}", world.format_simulation_report());
         }
     }
     assert!(count < 16 || tally.covers_all_scenarios(), "{tally:?}");
@@ -56,5 +56,5 @@ fn no_notification_is_lost_and_no_alert_is_falsely_resolved() {
 
 #[test]
 fn the_same_seed_sends_the_same_notifications() {
-    assert_eq!(simulate_seed(3).describe_run(), simulate_seed(3).describe_run());
+    assert_eq!(simulate_seed(3).format_simulation_report(), simulate_seed(3).format_simulation_report());
 }

@@ -42,7 +42,7 @@ impl GlobalRecordingRules {
 
     /// Returns the recording rules whose output a selector names.
     fn recording_rules_for_selector(&self, matchers: &[Matcher]) -> Vec<&(Rule, u128, i64)> {
-        let is_equal = |matcher: &&Matcher| matcher.op() == MatchOp::Equal;
+        let is_equal = |matcher: &&Matcher| matcher.match_op() == MatchOp::Equal;
         let selects_recorded = matchers
             .iter()
             .filter(|matcher| matcher.name() == REGION_LABEL)
@@ -58,7 +58,7 @@ impl GlobalRecordingRules {
         rules.into_iter().flatten().filter(has_labels).collect()
     }
 
-    pub(super) fn resolve_source_series(&self, group: &Group, rule: &Rule) -> SourceSeries {
+    pub(super) fn find_raw_series_behind_rule(&self, group: &Group, rule: &Rule) -> SourceSeries {
         let mut sources = SourceSeries::default();
         let mut groups = BTreeSet::from([group.id_hash()]);
         let mut rules = vec![rule];
@@ -135,7 +135,7 @@ mod tests {
         )
         .unwrap();
         let groups: Vec<Group> =
-            groups.into_iter().map(|group| group.with_scope(RuleScope::Global)).collect();
+            groups.into_iter().map(|group| group.with_region_scope(RuleScope::Global)).collect();
         let names = ["eu", "us", "za"].map(str::to_owned);
 
         for (index, expected) in [(1, &names[..2]), (2, &names[..])] {
@@ -145,8 +145,8 @@ mod tests {
                 unavailable: names.clone().into(),
                 ..Coverage::default()
             };
-            let sources =
-                GlobalRecordingRules::new(&groups).resolve_source_series(&groups[1], &groups[1].rules[index]);
+            let sources = GlobalRecordingRules::new(&groups)
+                .find_raw_series_behind_rule(&groups[1], &groups[1].rules[index]);
             sources.remove_unrelated_regions(&mut coverage);
             assert_eq!((Vec::from_iter(coverage.unavailable), sources.delay), (expected.to_vec(), 120_000));
         }

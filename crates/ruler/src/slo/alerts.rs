@@ -14,7 +14,8 @@ const INVALID_ALERT_FOR: i64 = 15 * MINUTE;
 
 const SEVERITY_LABEL: &str = "sloth_severity";
 const SEVERITIES: [&str; 2] = ["page", "ticket"];
-/// For each severity, the pairs of windows that must both exceed a burn rate.
+/// For each alert severity, the pairs of a short and a long window that must both exceed a burn
+/// rate threshold.
 const WINDOWS: [[[&str; 2]; 2]; 2] = [[["5m", "1h"], ["30m", "6h"]], [["2h", "1d"], ["6h", "3d"]]];
 
 /// The values of the `sloth_problem` label, each with its wording in the alert summary.
@@ -31,7 +32,7 @@ const NAME: &str = "{{ $labels.sloth_slo }}";
 impl SloPeriod {
     /// Returns the burn rate thresholds for [`WINDOWS`]. The values come from Sloth: its built-in
     /// ones for 28 and 30 days, and its example for 7 days.
-    fn burn_rate_thresholds(self) -> [[f64; 2]; 2] {
+    fn slo_burn_rate_thresholds(self) -> [[f64; 2]; 2] {
         match self {
             Self::Week => [[13.44, 3.5], [1.4, 0.98]],
             Self::FourWeeks => [[13.44, 5.6], [2.8, 28.0 / 30.0]],
@@ -41,7 +42,7 @@ impl SloPeriod {
 }
 
 /// Escapes `text` as an alert template that expands to exactly `text`.
-fn escape_template(text: &str) -> String {
+fn escape_as_template_literal(text: &str) -> String {
     if text.contains("{{") { format!("{{{{ {} }}}}", golang::quote(text)) } else { text.to_owned() }
 }
 
@@ -49,16 +50,17 @@ impl Slo {
     pub(super) fn alerting_rules(&self, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
         let mut rules: Vec<RuleSpec> =
             (0..SEVERITIES.len()).filter_map(|severity| self.burn_rate_rule(severity, recorder)).collect();
-        if let Some(alert) = self.no_data.as_ref().filter(|_| !recorder.query_inputs().traffic.is_empty()) {
-            rules.extend(self.no_data_rules(alert, recorder));
+        if let Some(alert) = self.no_data.as_ref().filter(|_| !recorder.sli_query_inputs().traffic.is_empty())
+        {
+            rules.extend(self.build_no_data_alerting_rules(alert, recorder));
         }
-        rules.extend(self.invalid_indicator_rule(&recorder.slo_matchers));
+        rules.extend(self.build_invalid_sli_alerting_rule(&recorder.slo_matchers));
         rules
     }
 
     /// Returns a template that prints the labels of the SLO group that the alert is about, each
     /// preceded by a space.
-    fn group_labels_template(&self) -> String {
+    fn slo_group_labels_template(&self) -> String {
         let configured: String = self.labels.keys().map(|name| format!(" {}", golang::quote(name))).collect();
         let is_slo_label = format!(r#"or (match "^(__|sloth_)" $name) (eq $name ""{configured})"#);
         let label = "{{ $name }}={{ $value }}";
@@ -69,7 +71,7 @@ impl Slo {
 
     /// Returns the labels and runbook of the first enabled alert among `severities`, for an alert
     /// that should be routed to the same people.
-    fn inherit_routing_settings(&self, severities: &[usize], name: &str) -> Option<AlertSettings> {
+    fn inherit_alert_labels_and_runbook(&self, severities: &[usize], name: &str) -> Option<AlertSettings> {
         let (severity, alert) =
             severities.iter().find_map(|&severity| Some((severity, self.alerts[severity].as_ref()?)))?;
         let mut labels = string_map(&[(SEVERITY_LABEL, SEVERITIES[severity])]);
@@ -90,7 +92,7 @@ impl Slo {
         let url = format!("{{{{ $externalURL }}}}/slos?slo={SLO_ID_LABEL}%3D{}", self.id());
         annotations.insert("slo_url".to_owned(), url);
         if !self.description.is_empty() {
-            annotations.insert("slo_description".to_owned(), escape_template(&self.description));
+            annotations.insert("slo_description".to_owned(), escape_as_template_literal(&self.description));
         }
         annotations.extend(settings.annotations.clone());
 
@@ -103,7 +105,7 @@ impl Slo {
         let slo_matchers = &recorder.slo_matchers;
         let settings = self.alerts[severity].as_ref()?;
         let budget = self.error_budget();
-        let limits = self.period.burn_rate_thresholds()[severity];
+        let limits = self.period.slo_burn_rate_thresholds()[severity];
 
         let condition = |(limit, windows): (f64, [&str; 2])| {
             let exceeds = |window| {
@@ -117,38 +119,40 @@ impl Slo {
         let mut rule =
             self.build_alerting_rule(settings, SEVERITIES[severity], annotations, conditions.join(" or "));
         if self.no_data.is_some() {
-            keep_firing_without_data(&mut rule, recorder);
+            extend_rule_to_keep_firing_without_data(&mut rule, recorder);
         }
         Some(rule)
     }
 
     /// Returns the no-data alerting rules: a page if all data is missing, and a ticket if only one
     /// label group is missing, because groups such as routes also vanish on a restart.
-    fn no_data_rules(&self, alert: &NoDataAlert, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
+    fn build_no_data_alerting_rules(&self, alert: &NoDataAlert, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
         let slo_matchers = &recorder.slo_matchers;
         let service_absent = format!("{ABSENT}{{{slo_matchers}}} == 1");
-        let mut rules = vec![self.no_data_rule(alert, &[0, 1], recorder, service_absent)];
-        if recorder.query_inputs().grouped_query.is_some() {
-            let mut rule = self.no_data_rule(alert, &[1], recorder, String::new());
+        let mut rules = vec![self.build_no_data_alerting_rule(alert, &[0, 1], recorder, service_absent)];
+        if recorder.sli_query_inputs().grouped_query.is_some() {
+            let mut rule = self.build_no_data_alerting_rule(alert, &[1], recorder, String::new());
             // Aggregate away the labels that the alert overwrites, because groups may differ only
             // in those.
-            rule.expr =
-                format!("max without ({}) ({GROUP_ABSENT}{{{slo_matchers}}})", added_label_list(&rule));
+            rule.expr = format!(
+                "max without ({}) ({GROUP_ABSENT}{{{slo_matchers}}})",
+                format_label_names_set_by_alert(&rule)
+            );
             rules.push(rule);
         }
         rules
     }
 
-    fn no_data_rule(
+    fn build_no_data_alerting_rule(
         &self,
         alert: &NoDataAlert,
         severities: &[usize],
         recorder: &Recorder<'_>,
         expr: String,
     ) -> RuleSpec {
-        let inputs = recorder.query_inputs();
+        let inputs = recorder.sli_query_inputs();
         let mut settings = alert.settings.clone();
-        if let Some(mut inherited) = self.inherit_routing_settings(severities, &settings.name) {
+        if let Some(mut inherited) = self.inherit_alert_labels_and_runbook(severities, &settings.name) {
             inherited.labels.extend(settings.labels);
             inherited.annotations.extend(settings.annotations);
             settings = inherited;
@@ -158,8 +162,8 @@ impl Slo {
         let selectors: Vec<String> = selectors.map(|selector| selector_text(&selector)).collect();
         let summary = format!(
             "The SLO {NAME} of {SERVICE}{} has no data: no series matches {}",
-            self.group_labels_template(),
-            escape_template(&selectors.join(" or "))
+            self.slo_group_labels_template(),
+            escape_as_template_literal(&selectors.join(" or "))
         );
 
         let rule = self.build_alerting_rule(
@@ -171,15 +175,15 @@ impl Slo {
         RuleSpec { for_duration: alert.for_duration, ..rule }
     }
 
-    fn invalid_indicator_rule(&self, slo_matchers: &str) -> Option<RuleSpec> {
-        let settings = self.inherit_routing_settings(&[1, 0], INVALID_ALERT)?;
+    fn build_invalid_sli_alerting_rule(&self, slo_matchers: &str) -> Option<RuleSpec> {
+        let settings = self.inherit_alert_labels_and_runbook(&[1, 0], INVALID_ALERT)?;
         let problem = PROBLEMS
             .map(|(name, text)| {
                 format!(r#"{{{{ if eq $labels.sloth_problem "{name}" }}}}{text}{{{{ end }}}}"#)
             })
             .concat();
         let summary =
-            format!("The SLO {NAME} of {SERVICE}{} is invalid: {problem}", self.group_labels_template());
+            format!("The SLO {NAME} of {SERVICE}{} is invalid: {problem}", self.slo_group_labels_template());
         let expr = format!("{INVALID}{{{slo_matchers}}}");
         let rule =
             self.build_alerting_rule(&settings, SEVERITIES[1], string_map(&[("summary", &summary)]), expr);
@@ -208,19 +212,21 @@ fn burn_rate_annotations(severity: &str, budget: f64) -> StringMap {
 }
 
 /// Returns the list of label names that an alert sets, except those that it copies from its series.
-fn added_label_list(rule: &RuleSpec) -> String {
+fn format_label_names_set_by_alert(rule: &RuleSpec) -> String {
     let is_copied = |name: &str, text: &str| text.replace(' ', "") == format!("{{{{$labels.{name}}}}}");
     format_label_list(rule.labels.iter().filter(|(name, text)| !is_copied(name, text)).map(|(name, _)| name))
 }
 
 /// Extends a burn rate rule to keep firing when a failing service or group stops reporting, which
 /// empties its windows.
-fn keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recorder<'_>) {
+fn extend_rule_to_keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recorder<'_>) {
     // Choose the range so that the service counts as absent before the shortest burn rate window
     // has too few samples for a rate, and as present again once that window has enough.
     let range_ms = 2 * MINUTE;
     let offset_ms = MINUTE;
-    let Some(is_reporting) = recorder.query_inputs().presence_expr(range_ms, offset_ms) else { return };
+    let Some(is_reporting) = recorder.sli_query_inputs().inputs_have_samples_expr(range_ms, offset_ms) else {
+        return;
+    };
 
     let severity =
         rule.labels.get(SEVERITY_LABEL).map(|severity| golang::quote(severity)).unwrap_or_default();
@@ -230,10 +236,10 @@ fn keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recorder<'_>) {
         r#"ALERTS{{{slo_matchers}, alertname={name}, alertstate="firing", {SEVERITY_LABEL}={severity}}}"#
     );
     let firing = format!("0 * max without (alertstate) ({firing})");
-    let added = added_label_list(rule);
+    let added = format_label_names_set_by_alert(rule);
 
     let mut keep_firing_expr = format!("{firing} unless on () {is_reporting}");
-    if let Some(missing) = recorder.missing_groups_expr(range_ms, offset_ms) {
+    if let Some(missing) = recorder.missing_label_groups_expr(range_ms, offset_ms) {
         let ignored = recorder.slo_label_list();
         keep_firing_expr =
             format!("{keep_firing_expr} or {firing} and ignoring (alertname, {ignored}, {added}) {missing}");

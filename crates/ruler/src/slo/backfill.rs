@@ -28,17 +28,18 @@ const DONE_WITHOUT_REVISION: [u8; 1] = [1];
 /// The backfill state while the history of an earlier query revision is being replaced.
 const REPLACING: &[u8] = b"replacing";
 
-/// The [`Store`] that is backed by the cluster, for one backfill or check.
+/// The cluster-backed [`Store`] that one SLO backfill, or one check of an SLO's recent counts,
+/// reads and writes.
 struct ClusterStore<'g> {
     running: &'g RunningGroup,
     history: &'g History,
-    /// Whether samples were rejected as too old. The longer retention for the first SLO takes a
-    /// moment to apply.
+    /// Whether backfilled samples were rejected as too old. This can happen for the first SLO,
+    /// because the longer retention of SLO series takes a moment to apply.
     has_expired_samples: AtomicBool,
 }
 
 impl Store for ClusterStore<'_> {
-    fn query_in_scope<'a>(
+    fn query_range_in_slo_scope<'a>(
         &'a self,
         expr: &'a str,
         grid: StepGrid,
@@ -69,7 +70,7 @@ impl Store for ClusterStore<'_> {
             || self.running.shared.has_selective_retention.load(Ordering::Relaxed)
     }
 
-    fn write_change(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
+    fn write_backfilled_samples(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
         let empty = WriteBatch::new(self.running.group.tenant.clone());
         let mut batch = WriteBatch { backfill: true, origin: WriteOrigin::Rule, ..empty };
         for (labels, samples) in change.series {
@@ -79,7 +80,7 @@ impl Store for ClusterStore<'_> {
         let sink = &self.running.shared.sink;
         Box::pin(async move {
             let reports = match change.replaced {
-                Some(range) => sink.replace_range(batch, range).await?,
+                Some(range) => sink.replace_samples_in_range(batch, range).await?,
                 None => vec![sink.write(batch).await?],
             };
             for (reason, example) in reports.into_iter().flat_map(|report| report.examples) {
@@ -102,7 +103,7 @@ impl<'g> ClusterStore<'g> {
     }
 
     /// Returns the group's latest evaluation time that is not in the future.
-    fn current_eval_time(&self) -> i64 {
+    fn latest_due_eval_time(&self) -> i64 {
         self.running.group.eval_time_at_or_before(self.running.shared.clock.now_ms())
     }
 
@@ -112,28 +113,30 @@ impl<'g> ClusterStore<'g> {
         let history = self.history;
         let coordination = &self.running.shared.coordination;
         let key = self.running.backfill_key();
-        let done_state = format!("{} {}", history.revision, history.period.window_name()).into_bytes();
+        let done_state = format!("{} {}", history.revision, history.period.to_duration_string()).into_bytes();
         let mut state = coordination.get(&key)?;
         if state.as_ref() == Some(&done_state) {
             return Ok(true);
         }
 
-        // If only the period was edited, the series recorded by the same queries are still correct.
+        // If only the SLO's period was edited and its queries are unchanged, the series recorded so
+        // far are still correct.
         let revision = format!("{} ", history.revision);
         let has_changed_queries = match &state {
             Some(state) if *state != DONE_WITHOUT_REVISION => !state.starts_with(revision.as_bytes()),
-            _ => history.has_counts_of_other_revision(self, self.current_eval_time()).await?,
+            _ => history.has_counts_from_other_query_revision(self, self.latest_due_eval_time()).await?,
         };
         if has_changed_queries {
-            // Record that a replacement is in progress. Once the counts are replaced, only this
-            // marker shows the group's next owner that the derived series must be replaced too.
+            // Record that the SLO's history is being replaced. Once its event counts are replaced,
+            // only this marker shows the next node that evaluates the group that the series derived
+            // from them must be replaced too.
             if !coordination.compare_and_set(key.clone(), state, Some(REPLACING.to_vec())).await? {
                 return Ok(false);
             }
             state = Some(REPLACING.to_vec());
         }
 
-        let updated = self.backfill_period(has_changed_queries).await?;
+        let updated = self.backfill_whole_slo_period(has_changed_queries).await?;
         if self.has_expired_samples.load(Ordering::Relaxed) {
             tracing::warn!(
                 slo = history.id,
@@ -143,18 +146,18 @@ impl<'g> ClusterStore<'g> {
         }
 
         tracing::info!(slo = history.id, samples = updated.samples, "the SLO is backfilled");
-        // The history of an empty cluster may yet be imported, so the backfill is not recorded as
-        // done and runs again at the next start.
+        // The SLO has no input samples, but older data may yet be imported. The backfill is
+        // therefore not recorded as done, and runs again at the next start.
         if !updated.has_inputs {
             return Ok(true);
         }
         coordination.compare_and_set(key, state, Some(done_state)).await
     }
 
-    async fn backfill_period(&self, has_changed_queries: bool) -> Result<UpdateOutcome, Failure> {
+    async fn backfill_whole_slo_period(&self, has_changed_queries: bool) -> Result<UpdateOutcome, Failure> {
         let history = self.history;
         let group = &self.running.group;
-        let end = group.last_budget_sample_time(self.current_eval_time());
+        let end = group.last_error_budget_sample_time(self.latest_due_eval_time());
         let period = TimeRange { after: end - history.period.as_millis(), until: end };
         let mut start = history.first_time_with_complete_inputs(self, period).await?;
 
@@ -164,9 +167,11 @@ impl<'g> ClusterStore<'g> {
             "backfilling the budget of an SLO"
         );
         let last_day = start.max(end - DAY);
-        let mut updated = self.backfill_range(Update::EXACT_COUNTS, last_day, end).await;
+        let mut updated = self.backfill_slo_time_range(Update::EXACT_COUNTS, last_day, end).await;
         if updated.errors_lost_until.is_none() {
-            updated.merge(self.backfill_range(Update::OldCounts, start, last_day).await);
+            updated.merge_backfill_outcome(
+                self.backfill_slo_time_range(Update::OldCounts, start, last_day).await,
+            );
         }
 
         start = updated.errors_lost_until.unwrap_or(start);
@@ -180,8 +185,8 @@ impl<'g> ClusterStore<'g> {
 
         // The rule evaluations so far have seen only the counts backfilled until then, so recompute
         // the derived series up to the present.
-        let end = self.current_eval_time() - group.query_offset;
-        let rules = history.derived_rules(group);
+        let end = self.latest_due_eval_time() - group.query_offset;
+        let rules = history.derived_slo_rules_to_backfill(group);
         for (position, rule) in rules.iter().enumerate() {
             tracing::info!(
                 slo = history.id,
@@ -191,31 +196,31 @@ impl<'g> ClusterStore<'g> {
                 rules.len()
             );
             let update = if has_changed_queries { Update::Replace(rule) } else { Update::Fill(rule) };
-            updated.samples += self.backfill_range(update, start, end).await.samples;
+            updated.samples += self.backfill_slo_time_range(update, start, end).await.samples;
         }
         Ok(updated)
     }
 
     /// Corrects the counts of the last day for events that evaluations missed: late samples, long
     /// scrape gaps, and skipped evaluations.
-    async fn correct_counts_of_last_day(&self) -> Result<(), Failure> {
+    async fn correct_last_day_slo_counts(&self) -> Result<(), Failure> {
         let Some(eval_time) = self.running.last_eval_time() else { return Ok(()) };
-        let end = self.running.group.last_budget_sample_time(eval_time);
+        let end = self.running.group.last_error_budget_sample_time(eval_time);
         let start = self
             .history
             .first_time_with_complete_inputs(self, TimeRange { after: end - DAY, until: end })
             .await?;
         let UpdateOutcome { samples, .. } =
-            self.backfill_range(Update::Counts { tolerance: CHECK_TOLERANCE }, start, end).await;
+            self.backfill_slo_time_range(Update::Counts { tolerance: CHECK_TOLERANCE }, start, end).await;
         if samples > 0 {
             tracing::info!(slo = self.history.id, samples, "corrected the recent counts of an SLO");
         }
         Ok(())
     }
 
-    /// Backfills the series selected by `update` from `end` back to `start`, one day at a time.
-    /// Retries until it succeeds.
-    async fn backfill_range(&self, update: Update<'_>, start: i64, mut end: i64) -> UpdateOutcome {
+    /// Backfills the SLO series that `update` specifies, from `end` back to `start`, one day at a
+    /// time. Retries until it succeeds.
+    async fn backfill_slo_time_range(&self, update: Update<'_>, start: i64, mut end: i64) -> UpdateOutcome {
         let shared = &self.running.shared;
         let step = update.step_ms();
         let mut steps = DAY / step;
@@ -223,14 +228,14 @@ impl<'g> ClusterStore<'g> {
         let mut total = UpdateOutcome::default();
 
         while end - start >= step && total.errors_lost_until.is_none() {
-            let grid = StepGrid::range(end - steps.min((end - start) / step) * step, end, step);
+            let grid = StepGrid::for_range_query(end - steps.min((end - start) / step) * step, end, step);
             let guard = shared.backfill_lock.lock().await;
-            let outcome = self.history.backfill_steps(self, &self.running.group, update, grid).await;
+            let outcome = self.history.backfill_slo_series(self, &self.running.group, update, grid).await;
             drop(guard);
 
             match outcome {
                 Ok(updated) => {
-                    total.merge(updated);
+                    total.merge_backfill_outcome(updated);
                     end = grid.start;
                     backoff = BACKOFF.0;
                 }
@@ -261,7 +266,7 @@ impl RunningGroup {
         loop {
             let cluster = ClusterStore::new(self, history);
             let outcome = if is_backfilled {
-                Box::pin(cluster.correct_counts_of_last_day()).await
+                Box::pin(cluster.correct_last_day_slo_counts()).await
             } else {
                 Box::pin(cluster.backfill_if_needed()).await.map(|is_done| is_backfilled = is_done)
             };

@@ -12,7 +12,8 @@ use super::operands::has_matcher;
 pub(super) const NAME_LABEL: &str = "__name__";
 pub(super) const BOUND_LABEL: &str = "le";
 
-/// A histogram bucket, and the series that should have it.
+/// A histogram bucket that a latency SLO reads, and the selectors of the series that should have
+/// it.
 #[derive(Debug)]
 pub(super) struct Bucket {
     /// The selectors of alternative buckets. Each histogram series must have at least one of these
@@ -25,22 +26,23 @@ pub(super) struct Bucket {
     eligible: Selector,
     /// The selector of the `+Inf` buckets, which show whether a series has any buckets.
     highest: Selector,
-    /// Whether the query subtracts the bucket from `count`, so that a series can be excluded from
-    /// both sides.
+    /// Whether the SLO's query subtracts the bucket from `count`, so that a series that lacks the
+    /// bucket can be excluded from both operands.
     is_subtracted_from_count: bool,
 }
 
 impl Bucket {
-    /// Returns the buckets that `good` reads. `narrowing` are the matchers of `good` that also
-    /// restrict `total`.
-    pub(super) fn find_in_query(good: &Expr, total: &Expr, narrowing: &[&Matcher]) -> Vec<Self> {
+    /// Returns the histogram buckets that `good`, the SLO's query for good events, reads.
+    /// `narrowing` are the matchers of `good` that also restrict `total`, the query for all events.
+    pub(super) fn find_buckets_in_sli_query(good: &Expr, total: &Expr, narrowing: &[&Matcher]) -> Vec<Self> {
         let bounds: Vec<&Selector> =
             counter_selectors(good).into_iter().filter(|counter| is_bucket_selector(counter)).collect();
         let mut buckets: Vec<Self> = Vec::new();
         for bound in &bounds {
-            // Keep only the matchers that also restrict the total, because a bucket of failed
-            // requests also proves that the histogram has this bound. Also keep matchers that
-            // differ between the bounds, which determine which series need which bound.
+            // Keep only the matchers that also restrict the query for all events, because a bucket
+            // of failed requests also proves that the histogram has this `le` bound. Also keep
+            // matchers that differ between the bucket selectors, which determine which series need
+            // which bound.
             let selects_series = |matcher: &Matcher| {
                 narrowing.contains(&matcher)
                     || has_matcher(total, matcher)
@@ -66,12 +68,12 @@ impl Bucket {
         let count_matchers = count.iter().flat_map(|count| &count.matchers);
         let mut series_matchers: Vec<Matcher> = Vec::new();
         for matcher in bound.matchers.iter().filter(|matcher| selects_series(matcher)).chain(count_matchers) {
-            if !is_name_or_bound(matcher) && !series_matchers.contains(matcher) {
+            if !is_name_or_le_matcher(matcher) && !series_matchers.contains(matcher) {
                 series_matchers.push(matcher.clone());
             }
         }
         let with_series_matchers = |selector: &Selector| {
-            let name_and_bound = selector.matchers.iter().filter(|matcher| is_name_or_bound(matcher));
+            let name_and_bound = selector.matchers.iter().filter(|matcher| is_name_or_le_matcher(matcher));
             Selector {
                 matchers: series_matchers.iter().chain(name_and_bound).cloned().collect(),
                 ..selector.clone()
@@ -88,7 +90,7 @@ impl Bucket {
         let good_only_matchers = bound
             .matchers
             .iter()
-            .filter(|matcher| !is_name_or_bound(matcher) && !series_matchers.contains(matcher));
+            .filter(|matcher| !is_name_or_le_matcher(matcher) && !series_matchers.contains(matcher));
         eligible.matchers.extend(good_only_matchers.cloned());
 
         Self {
@@ -100,14 +102,15 @@ impl Bucket {
         }
     }
 
-    /// Returns whether the series of `selector` are excluded while they lack this bucket.
-    pub(super) fn applies_to_selector(&self, selector: &Selector) -> bool {
+    /// Returns whether the series of `selector` are excluded from the SLO's event counts while they
+    /// lack this histogram bucket.
+    pub(super) fn is_required_by_selector(&self, selector: &Selector) -> bool {
         self.is_subtracted_from_count && is_same_histogram(selector, &self.count)
     }
 
     /// Returns an expression for the series that lack the bucket in part of the window. One missing
     /// sample is tolerated, because it may not have arrived yet.
-    pub(super) fn incomplete_series_expr(&self, window_ms: i64) -> String {
+    pub(super) fn series_with_bucket_gaps_expr(&self, window_ms: i64) -> String {
         let samples = |selector| over_time_expr("count_over_time", selector, window_ms, 0);
         let bucket_terms: String =
             self.bounds.iter().map(|bound| format!(" or -{}", samples(bound))).collect();
@@ -127,7 +130,7 @@ impl Bucket {
         let lacking = format!(
             "{} or {at_start} or {}",
             lacks(&instant_selector_text),
-            self.incomplete_series_expr(COUNTED_WINDOW)
+            self.series_with_bucket_gaps_expr(COUNTED_WINDOW)
         );
         format!("(({lacking}) and ignoring ({BOUND_LABEL}) ({}))", self.series_needing_bucket_expr())
     }
@@ -160,7 +163,7 @@ fn histogram_name(selector: &Selector) -> Option<&str> {
     name.strip_suffix("_bucket").or_else(|| name.strip_suffix("_count"))
 }
 
-fn is_name_or_bound(matcher: &Matcher) -> bool {
+fn is_name_or_le_matcher(matcher: &Matcher) -> bool {
     matches!(matcher.name(), NAME_LABEL | BOUND_LABEL)
 }
 

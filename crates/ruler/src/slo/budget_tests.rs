@@ -93,7 +93,7 @@ impl MemoryStore {
         let mut source = MemorySource::new();
         let series = self.series.lock();
         for (labels, samples) in series.iter().filter(|(labels, _)| expr.contains(labels.metric_name())) {
-            for (time, value) in samples.range(..=grid.end()) {
+            for (time, value) in samples.range(..=grid.last_step_time()) {
                 match value {
                     SampleValue::Float(value) => source.push(labels, *time, *value),
                     SampleValue::Histogram(value) => source.push_histogram(labels, *time, Arc::clone(value)),
@@ -101,13 +101,16 @@ impl MemoryStore {
             }
         }
 
-        let context =
-            EvalContext::for_range_query(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
+        let context = EvalContext::for_range_query(
+            TenantId::anonymous(),
+            grid.last_step_time(),
+            QueryBudget::unlimited(),
+        );
         engine::evaluate(&tree, grid, &source, &EvalContext { is_instant, ..context }).unwrap().value
     }
 
     fn instant_query(&self, expr: &str, time: i64) -> Vec<crate::Sample> {
-        crate::to_instant_vector(self.run_query(expr, StepGrid::instant(time), true)).unwrap()
+        crate::to_instant_vector(self.run_query(expr, StepGrid::for_instant_query(time), true)).unwrap()
     }
 
     fn query_first_value(&self, expr: &str, time: i64) -> Option<f64> {
@@ -163,7 +166,7 @@ impl MemoryStore {
 
     /// Evaluates the rules that record an SLO's event and error counts, at the given minutes after
     /// [`START`].
-    fn record_counts(&self, group: &Group, minutes: impl Iterator<Item = i64>) {
+    fn evaluate_slo_count_rules(&self, group: &Group, minutes: impl Iterator<Item = i64>) {
         let mut states = Vec::new();
         for minute in minutes {
             self.evaluate_rules(group, &mut states, START + minute * MINUTE, |name| {
@@ -174,11 +177,11 @@ impl MemoryStore {
 
     /// Backfills the SLO's event and error counts up to `end`, in several ranges. Returns the
     /// number of samples written.
-    fn backfill_counts(&self, group: &Group, end: i64) -> usize {
-        self.backfill_counts_with_update(Update::EXACT_COUNTS, group, end)
+    fn backfill_slo_event_counts(&self, group: &Group, end: i64) -> usize {
+        self.backfill_slo_counts_in_mode(Update::EXACT_COUNTS, group, end)
     }
 
-    fn backfill_counts_with_update(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
+    fn backfill_slo_counts_in_mode(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
         let history = group.slo.as_ref().unwrap();
         let start = block_on(
             history.first_time_with_complete_inputs(self, TimeRange { after: START - HOUR, until: end }),
@@ -188,8 +191,8 @@ impl MemoryStore {
 
         let mut samples = 0;
         while end > start {
-            let grid = StepGrid::range(start.max(end - length), end, MINUTE);
-            let updated = block_on(history.backfill_steps(self, group, update, grid)).unwrap();
+            let grid = StepGrid::for_range_query(start.max(end - length), end, MINUTE);
+            let updated = block_on(history.backfill_slo_series(self, group, update, grid)).unwrap();
             samples += updated.samples;
             end = if updated.errors_lost_until.is_some() { start } else { grid.start };
         }
@@ -223,7 +226,7 @@ impl MemoryStore {
 }
 
 impl Store for MemoryStore {
-    fn query_in_scope<'a>(
+    fn query_range_in_slo_scope<'a>(
         &'a self,
         expr: &'a str,
         grid: StepGrid,
@@ -237,7 +240,7 @@ impl Store for MemoryStore {
         expr: &'a str,
         grid: StepGrid,
     ) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
-        self.query_in_scope(expr, grid)
+        self.query_range_in_slo_scope(expr, grid)
     }
 
     fn may_have_samples(
@@ -257,7 +260,7 @@ impl Store for MemoryStore {
         self.has_selective_retention
     }
 
-    fn write_change(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
+    fn write_backfilled_samples(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
         for (labels, samples) in change.series {
             if let (Some(range), Some(stored)) = (change.replaced, self.series.lock().get_mut(&labels)) {
                 stored.retain(|time, _| !range.contains(*time));
@@ -375,9 +378,9 @@ fn evaluations_count_every_event_across_gaps_resets_and_guards() {
         let group = events_slo_group(&errors, &total);
         let end = START + ALL_MINUTES * MINUTE;
 
-        store.record_counts(&group, -20..=ALL_MINUTES);
+        store.evaluate_slo_count_rules(&group, -20..=ALL_MINUTES);
         store.assert_error_ratio(&group, end, true_ratio, &format!("seed {seed}: {errors} / {total}"));
-        assert_eq!(store.backfill_counts(&group, end), 0, "seed {seed}");
+        assert_eq!(store.backfill_slo_event_counts(&group, end), 0, "seed {seed}");
     }
 }
 
@@ -431,20 +434,20 @@ fn backfill_counts_every_event_regardless_of_previously_recorded_counts() {
         let evaluated = (0..100).filter(|minute| !(outage..outage + 25).contains(minute));
         match seed % 4 {
             0 => {}
-            1 => store.record_counts(&group, evaluated),
-            2 => store.record_counts(
+            1 => store.evaluate_slo_count_rules(&group, evaluated),
+            2 => store.evaluate_slo_count_rules(
                 &events_slo_group(&total.replace("requests", "requests{code='200'}"), &total),
                 evaluated,
             ),
-            _ => store.record_counts(
+            _ => store.evaluate_slo_count_rules(
                 &events_slo_group(&errors.replace("sum(", "sum by (code) ("), &total),
                 evaluated,
             ),
         }
 
-        store.backfill_counts(&group, end);
+        store.backfill_slo_event_counts(&group, end);
         store.assert_error_ratio(&group, end, true_ratio, &format!("seed {seed}: {errors} / {total}"));
-        assert_eq!(store.backfill_counts(&group, end), 0, "seed {seed}");
+        assert_eq!(store.backfill_slo_event_counts(&group, end), 0, "seed {seed}");
     }
 }
 
@@ -457,23 +460,27 @@ fn query_edit_excludes_counts_with_expired_inputs_until_it_is_reverted() {
     let first = events_slo_group(ALL_MINUS_GOOD, TOTAL);
     let corrected = events_slo_group(FAILED, TOTAL);
     let end = START + 120 * MINUTE;
-    store.backfill_counts(&first, end);
+    store.backfill_slo_event_counts(&first, end);
     // Delete the query revision series, to simulate counts from an Isobar version that did not
     // record it.
     store.expire_samples(REVISION, end + 1);
     store.expire_samples("requests", START + HOUR);
-    store.backfill_counts(&first, end);
+    store.backfill_slo_event_counts(&first, end);
     let recorded = store.query_first_value(EVENTS, START + 30 * MINUTE);
 
-    assert!(block_on(corrected.slo.as_ref().unwrap().has_counts_of_other_revision(&store, end)).unwrap());
-    store.backfill_counts(&corrected, end);
+    assert!(
+        block_on(corrected.slo.as_ref().unwrap().has_counts_from_other_query_revision(&store, end)).unwrap()
+    );
+    store.backfill_slo_event_counts(&corrected, end);
     store.assert_error_ratio(&corrected, end, 0.01, "corrected");
     assert!(recorded.is_some());
     assert_eq!(store.query_first_value(EVENTS, START + 30 * MINUTE), recorded);
 
-    store.backfill_counts(&first, end);
+    store.backfill_slo_event_counts(&first, end);
     store.assert_error_ratio(&first, end, 0.11, "reverted");
-    assert!(!block_on(first.slo.as_ref().unwrap().has_counts_of_other_revision(&store, end)).unwrap());
+    assert!(
+        !block_on(first.slo.as_ref().unwrap().has_counts_from_other_query_revision(&store, end)).unwrap()
+    );
 }
 
 #[test]
@@ -484,7 +491,7 @@ fn buckets_that_expired_before_their_count_are_not_an_outage() {
     let total = "sum(rate(latency_count[W]))";
     let group = events_slo_group(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
 
-    store.backfill_counts(&group, START + DAY + HOUR);
+    store.backfill_slo_event_counts(&group, START + DAY + HOUR);
     store.assert_error_ratio(&group, START + DAY + HOUR, 0.02, "latency");
 }
 
@@ -564,9 +571,9 @@ fn events_before_a_bucket_was_added_are_excluded_from_the_error_ratio() {
         assert_eq!([80, 91].map(|minute| store.error_ratio(&group, "30m", minute)), [None, Some(0.001)]);
 
         let end = START + 119 * MINUTE;
-        store.record_counts(&group, 50..70);
+        store.evaluate_slo_count_rules(&group, 50..70);
         store.assert_error_ratio(&group, START + 69 * MINUTE, 0.001, "evaluated");
-        store.backfill_counts(&group, end);
+        store.backfill_slo_event_counts(&group, end);
         store.assert_error_ratio(&group, end, 0.001, "backfilled");
     }
 }
@@ -596,7 +603,7 @@ fn upgrade_keeps_recorded_counts_except_those_invented_by_a_guard() {
             }
         }
 
-        store.backfill_counts(&group, START + HOUR);
+        store.backfill_slo_event_counts(&group, START + HOUR);
         store.assert_error_ratio(&group, START + HOUR, 0.2, total);
     }
 }
@@ -621,12 +628,12 @@ fn backfill_keeps_recorded_errors_whose_input_samples_expired() {
                 store.scrape_counter(series, 0..60, per_scrape);
             }
 
-            store.backfill_counts_with_update(update, &group, end);
+            store.backfill_slo_counts_in_mode(update, &group, end);
             let before = store.remaining_budget(&group, end).unwrap();
             assert!(before < -8.0, "{before}");
 
             expired.iter().for_each(|metric| store.expire_samples(metric, START + 30 * MINUTE));
-            store.backfill_counts_with_update(update, &group, end);
+            store.backfill_slo_counts_in_mode(update, &group, end);
             store.assert_error_ratio(&group, end, (1.0 - before) * 0.01, &format!("{update:?} {expired:?}"));
         }
     }
@@ -649,7 +656,7 @@ fn series_that_exist_only_during_failures_do_not_count_as_traffic() {
         store.scrape_counter("down", 10..11, 1.0);
         assert!(!has_alert(&group), "{}", group.rules[2].expr);
         assert_eq!(
-            store.backfill_counts(&group, START + HOUR),
+            store.backfill_slo_event_counts(&group, START + HOUR),
             0,
             "the time after a failure is not representative of the period"
         );

@@ -39,19 +39,27 @@ fn range_selector_text(selector: &Selector, range_ms: i64, offset_ms: i64, exten
 
 /// Returns an expression that is 1, without labels, if one of `selectors` has a sample in the
 /// range, and empty otherwise. Returns `None` if there are no selectors.
-pub(super) fn presence_expr(selectors: &[Selector], range_ms: i64, offset_ms: i64) -> Option<String> {
+pub(super) fn build_has_samples_expr(
+    selectors: &[Selector],
+    range_ms: i64,
+    offset_ms: i64,
+) -> Option<String> {
     let present =
         |selector| format!("group({})", over_time_expr("present_over_time", selector, range_ms, offset_ms));
     let tests: Vec<String> = selectors.iter().map(present).collect();
     (!tests.is_empty()).then(|| format!("({})", tests.join(" or ")))
 }
 
-/// Rewrites a query for the window `5m` so that its values, taken every minute, add up to the
-/// increments of its counters. The increase of a counter during a gap of up to `max_gap` ms counts
-/// when the counter reappears.
-pub(super) fn exact_rates_expr(query: &Expr, max_gap: i64, options: &ParseOptions) -> Result<String, String> {
+/// Rewrites an SLO query over the window `5m` without extrapolation, so that its values, taken
+/// every minute, add up to the increments of its counters. The increase of a counter during a gap
+/// of up to `max_gap` ms counts when the counter reappears.
+pub(super) fn build_unextrapolated_rate_query(
+    query: &Expr,
+    max_gap: i64,
+    options: &ParseOptions,
+) -> Result<String, String> {
     let mut query = query.clone();
-    rewrite_to_exact_rates(
+    rewrite_to_unextrapolated_rates(
         &mut query,
         CallContext { max_gap: Some(max_gap), may_be_histogram: false },
         options,
@@ -59,21 +67,25 @@ pub(super) fn exact_rates_expr(query: &Expr, max_gap: i64, options: &ParseOption
     Ok(format!("({query}) < Inf"))
 }
 
-/// Returns a query for the pending amount: the sum of the next four values of [`exact_rates_expr`]
-/// if no further events occur. Each event contributes to five per-minute values, so the sum of the
-/// past values lacks part of the newest events.
-pub(super) fn pending_rates_expr(query: &Expr, options: &ParseOptions) -> Result<String, String> {
+/// Returns a query for the recent events that an SLO has not fully counted yet: the sum of the next
+/// four values of [`build_unextrapolated_rate_query`] if no further events occur. Each event
+/// contributes to five per-minute values, so the sum of the past values lacks part of the newest
+/// events.
+pub(super) fn build_not_yet_counted_events_query(
+    query: &Expr,
+    options: &ParseOptions,
+) -> Result<String, String> {
     let mut query = query.clone();
-    weight_newest_minutes(&mut query, options)?;
+    rewrite_to_not_yet_counted_events(&mut query, options)?;
     Ok(format!("2 * ({query}) < Inf"))
 }
 
-/// Replaces each event count in `expr` with half of the amount that its events will still add in
-/// the next four minutes. Under steady traffic that half equals the count, so thresholds in the
-/// query still apply.
-fn weight_newest_minutes(expr: &mut Expr, options: &ParseOptions) -> Result<(), String> {
+/// Replaces each 5-minute event count in `expr` with half of what its events will still add to the
+/// next four per-minute evaluations. Under steady traffic that half equals the count, so thresholds
+/// in the query still apply.
+fn rewrite_to_not_yet_counted_events(expr: &mut Expr, options: &ParseOptions) -> Result<(), String> {
     let parts: Option<Vec<String>> =
-        (1..COUNTED_WINDOW / MINUTE).map(|minutes| pending_part_expr(expr, minutes)).collect();
+        (1..COUNTED_WINDOW / MINUTE).map(|minutes| build_recent_event_count_expr(expr, minutes)).collect();
     if let Some(parts) = parts {
         *expr = parse_expr(&format!("sum without ({OPERAND_LABEL}) ({})", parts.join(" or ")), options)?;
         return Ok(());
@@ -82,15 +94,19 @@ fn weight_newest_minutes(expr: &mut Expr, options: &ParseOptions) -> Result<(), 
     match &mut expr.kind {
         ExprKind::Subquery(_) => Ok(()),
         ExprKind::Binary(binary) if matches!(binary.op, BinaryOp::And | BinaryOp::Unless) => {
-            weight_newest_minutes(&mut binary.lhs, options)
+            rewrite_to_not_yet_counted_events(&mut binary.lhs, options)
         }
-        _ => expr.children_mut().into_iter().try_for_each(|child| weight_newest_minutes(child, options)),
+        _ => expr
+            .children_mut()
+            .into_iter()
+            .try_for_each(|child| rewrite_to_not_yet_counted_events(child, options)),
     }
 }
 
-/// Returns an expression for half of what the last `minutes` add to `count`, or `None` unless
-/// `count` is a call that sums over the counted window.
-fn pending_part_expr(count: &Expr, minutes: i64) -> Option<String> {
+/// Returns an expression for half of what the events of the last `minutes` contribute to `count`.
+/// Returns `None` unless `count` is `rate`, `increase`, `count_over_time` or `sum_over_time` over
+/// five minutes.
+fn build_recent_event_count_expr(count: &Expr, minutes: i64) -> Option<String> {
     let ExprKind::Call(call) = &count.kind else { return None };
     let function = call.function.name;
     let (weight, extended) = match function {
@@ -123,7 +139,7 @@ struct CallContext {
     may_be_histogram: bool,
 }
 
-fn rewrite_to_exact_rates(
+fn rewrite_to_unextrapolated_rates(
     expr: &mut Expr,
     mut context: CallContext,
     options: &ParseOptions,
@@ -140,7 +156,8 @@ fn rewrite_to_exact_rates(
                 // more often than others.
                 matrix.selector.extended = Extended::Anchored;
                 if let Some(max_gap) = context.max_gap.filter(|_| matrix.range_ms == COUNTED_WINDOW) {
-                    let gap = gap_increase_expr(&matrix.selector, max_gap, context.may_be_histogram);
+                    let gap =
+                        build_increase_across_gap_expr(&matrix.selector, max_gap, context.may_be_histogram);
                     let seconds = if function == "rate" { COUNTED_WINDOW / 1000 } else { 1 };
                     *expr = parse_expr(&format!("({expr} + ({gap}) / {seconds} or {expr})"), options)?;
                 }
@@ -149,12 +166,15 @@ fn rewrite_to_exact_rates(
         }
         _ => {}
     }
-    expr.children_mut().into_iter().try_for_each(|child| rewrite_to_exact_rates(child, context, options))
+    expr.children_mut()
+        .into_iter()
+        .try_for_each(|child| rewrite_to_unextrapolated_rates(child, context, options))
 }
 
-/// Returns an expression for the increase up to the first sample of the window, for series whose
-/// previous sample is too old to anchor the range.
-fn gap_increase_expr(selector: &Selector, max_gap: i64, may_be_histogram: bool) -> String {
+/// Returns an expression for a counter's increase across a gap in its samples, up to the first
+/// sample of the window. It covers series whose previous sample is too old for an `anchored` range
+/// selector.
+fn build_increase_across_gap_expr(selector: &Selector, max_gap: i64, may_be_histogram: bool) -> String {
     let window = range_selector_text(selector, COUNTED_WINDOW, 0, Extended::None);
     let first = format!("first_over_time({window})");
     let previous =

@@ -17,9 +17,9 @@ pub(super) fn series_count_expr(selector: &str, window_ms: i64) -> String {
     format!("count(present_over_time({selector}[{}]))", model::time::format_duration(window_ms))
 }
 
-/// Returns, for each step, whether a selector now matches fewer series than `series_counts`
-/// recorded. At steps recorded by another revision of the SLO's queries, only error selectors that
-/// may overlap one of `errors` are considered.
+/// Returns, for each query step, whether a selector of the SLO now matches fewer series than
+/// `series_counts` recorded. At steps recorded before an edit of the SLO's queries, only error
+/// selectors that may overlap one of `errors` are considered.
 pub(super) async fn steps_with_lost_series(
     store: &dyn Store,
     series_counts: &str,
@@ -27,10 +27,10 @@ pub(super) async fn steps_with_lost_series(
     is_same_revision: &[bool],
     grid: StepGrid,
 ) -> Result<Vec<bool>, Failure> {
-    // Lost samples also affect the following steps, whose windows then lack their first samples, so
-    // query a wider range.
+    // Lost samples also affect the following query steps, whose range windows then lack their first
+    // samples, so query a wider time range.
     let reach = (SAMPLE_REACH / MINUTE) as usize;
-    let wider = StepGrid::range(grid.start - SAMPLE_REACH, grid.end(), MINUTE);
+    let wider = StepGrid::for_range_query(grid.start - SAMPLE_REACH, grid.last_step_time(), MINUTE);
 
     let mut is_lost = vec![false; grid.count];
     for series in store.query_local_cluster(series_counts, wider).await? {
@@ -40,7 +40,8 @@ pub(super) async fn steps_with_lost_series(
 
         // Count over a longer window, because the series count seen at a step may have been
         // recorded up to one lookback earlier.
-        let current = store.query_in_scope(&series_count_expr(selector, 2 * COUNTED_WINDOW), wider).await?;
+        let current =
+            store.query_range_in_slo_scope(&series_count_expr(selector, 2 * COUNTED_WINDOW), wider).await?;
         let current = current
             .first()
             .map_or_else(|| vec![None; wider.count], |current| values_at_steps(current, wider));
@@ -65,14 +66,16 @@ fn parse_selector_label(labels: &Labels) -> Option<(&str, Vec<Matcher>)> {
 /// Returns `false` if one selector requires a label value that the other rules out.
 fn selectors_may_overlap(left: &[Matcher], other: &[Matcher]) -> bool {
     let rules_out = |required: &Matcher, other: &Matcher| {
-        required.op() == MatchOp::Equal && required.name() == other.name() && !other.matches(required.value())
+        required.match_op() == MatchOp::Equal
+            && required.name() == other.name()
+            && !other.matches(required.value())
     };
     !left.iter().any(|left| other.iter().any(|other| rules_out(left, other) || rules_out(other, left)))
 }
 
 /// Returns the start of the first day in `range` with samples of `selectors`, if the `traffic`
 /// selectors have older samples. The search is by day because retention deletes whole days.
-pub(super) async fn first_day_if_later_than_traffic(
+pub(super) async fn first_sample_day_if_traffic_is_older(
     store: &dyn Store,
     selectors: &[Vec<Matcher>],
     traffic: &[Vec<Matcher>],

@@ -46,7 +46,7 @@ pub fn parse_slos(
             vec![error.to_string()]
         })?;
         shift_line_numbers(&mut root, lines_before);
-        slos.extend(reader.read_document(&root));
+        slos.extend(reader.read_slo_document(&root));
         lines_before += document.len() as u64;
     }
 
@@ -89,73 +89,81 @@ struct Reader<'o> {
 }
 
 impl Reader<'_> {
-    fn read_fields<'n>(&mut self, node: &'n Node, section: &str, allowed_keys: &[&str]) -> Fields<'n> {
+    fn read_allowed_yaml_fields<'n>(
+        &mut self,
+        node: &'n Node,
+        section: &str,
+        allowed_keys: &[&str],
+    ) -> Fields<'n> {
         let mut values = BTreeMap::new();
         for (key, value) in self.decoder.mapping_pairs(node, section) {
             let written = key.scalar_text().unwrap_or_default();
             match CAMEL_CASE.iter().find(|(camel, _)| *camel == written).map_or(written, |(_, name)| name) {
-                "plugin" | "plugins" | "slo_plugins" => self.decoder.record_error(key, "Sloth's plugins are not supported; generate these rules with Sloth and list them in rule_files"),
+                "plugin" | "plugins" | "slo_plugins" => self.decoder.record_invalid_value(key, "Sloth's plugins are not supported; generate these rules with Sloth and list them in rule_files"),
                 name if allowed_keys.contains(&name) => drop(values.insert(name, value)),
-                _ => self.decoder.record_error(key, format!("unknown field {written:?} in {section}; expected {}", allowed_keys.join(", "))),
+                _ => self.decoder.record_invalid_value(key, format!("unknown field {written:?} in {section}; expected {}", allowed_keys.join(", "))),
             }
         }
         Fields { values, absent: Node { kind: Kind::Null, line: node.line, column: node.column } }
     }
 
-    fn read_document(&mut self, root: &Node) -> Vec<Slo> {
+    fn read_slo_document(&mut self, root: &Node) -> Vec<Slo> {
         let has = |key, value| root.get(key).and_then(Node::scalar_text) == Some(value);
         let spec = match root.get("spec") {
             Some(spec) if has("kind", "PrometheusServiceLevel") => spec,
             _ if has("version", "prometheus/v1") => root,
             _ if root.kind == Kind::Null => return Vec::new(),
             _ => {
-                self.decoder
-                    .record_error(root, "expected `version: prometheus/v1` or a PrometheusServiceLevel");
+                self.decoder.record_invalid_value(
+                    root,
+                    "expected `version: prometheus/v1` or a PrometheusServiceLevel",
+                );
                 return Vec::new();
             }
         };
 
-        let spec = self.read_fields(spec, "the document", &["version", "service", "labels", "slos"]);
-        let service = self.read_required_name(&spec, "service");
+        let spec =
+            self.read_allowed_yaml_fields(spec, "the document", &["version", "service", "labels", "slos"]);
+        let service = self.read_required_name_field(&spec, "service");
         let labels = self.read_labels(&spec["labels"]);
         let slos = self.decoder.list_items(&spec["slos"], "a list of SLOs");
         if slos.is_empty() {
-            self.decoder.record_error(&spec["slos"], "at least one SLO is required");
+            self.decoder.record_invalid_value(&spec["slos"], "at least one SLO is required");
         }
         slos.iter().filter_map(|slo| self.read_slo(slo, &service, labels.clone())).collect()
     }
 
     fn read_slo(&mut self, node: &Node, service: &str, mut labels: StringMap) -> Option<Slo> {
-        let slo = self.read_fields(
+        let slo = self.read_allowed_yaml_fields(
             node,
             "an SLO",
             &["name", "objective", "period", "description", "labels", "sli", "alerting"],
         );
 
-        let name = self.read_required_name(&slo, "name");
+        let name = self.read_required_name_field(&slo, "name");
         let objective = slo["objective"].as_float().filter(|percent| *percent > 0.0 && *percent < 100.0);
         if objective.is_none() {
-            self.decoder.record_error(
+            self.decoder.record_invalid_value(
                 &slo["objective"],
                 "objective must be an unquoted percentage above 0 and below 100",
             );
         }
         labels.extend(self.read_labels(&slo["labels"]));
-        let indicator = self.read_indicator(&slo["sli"]);
+        let indicator = self.read_service_level_indicator(&slo["sli"]);
 
-        let alerting = self.read_fields(
+        let alerting = self.read_allowed_yaml_fields(
             &slo["alerting"],
             "alerting",
             &["name", "labels", "annotations", "page_alert", "ticket_alert", "no_data_alert"],
         );
-        let alerts = ["page_alert", "ticket_alert"].map(|key| self.read_alert(&alerting, key));
+        let alerts = ["page_alert", "ticket_alert"].map(|key| self.read_burn_rate_alert(&alerting, key));
         let no_data = self.read_no_data_alert(&alerting["no_data_alert"], alerts.iter().any(Option::is_some));
 
         let slo = Slo {
             service: service.to_owned(),
             name,
             description: self.decoder.decode_string(&slo["description"]).trim().to_owned(),
-            period: self.read_period(&slo["period"]),
+            period: self.read_slo_period(&slo["period"]),
             objective: objective?,
             labels,
             indicator: indicator?,
@@ -164,15 +172,15 @@ impl Reader<'_> {
         };
 
         if !self.ids.insert(slo.id()) {
-            self.decoder.record_error(node, format!("the SLO {} is defined twice", slo.id()));
+            self.decoder.record_invalid_value(node, format!("the SLO {} is defined twice", slo.id()));
         }
         Some(slo)
     }
 
-    fn read_required_name(&mut self, fields: &Fields<'_>, key: &str) -> String {
+    fn read_required_name_field(&mut self, fields: &Fields<'_>, key: &str) -> String {
         let name = self.decoder.decode_string(&fields[key]);
         if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) {
-            self.decoder.record_error(
+            self.decoder.record_invalid_value(
                 &fields[key],
                 format!("{key} is required, and may contain only ASCII letters, digits, '.', '_' and '-'"),
             );
@@ -180,12 +188,12 @@ impl Reader<'_> {
         name
     }
 
-    fn read_period(&mut self, node: &Node) -> SloPeriod {
+    fn read_slo_period(&mut self, node: &Node) -> SloPeriod {
         if node.kind == Kind::Null {
             return self.default_period;
         }
         SloPeriod::from_ms(self.decoder.decode_duration(node)).unwrap_or_else(|error| {
-            self.decoder.record_error(node, error);
+            self.decoder.record_invalid_value(node, error);
             self.default_period
         })
     }
@@ -193,28 +201,30 @@ impl Reader<'_> {
     fn read_labels(&mut self, node: &Node) -> StringMap {
         let labels = self.decoder.decode_string_map(node);
         for name in labels.keys().filter(|name| name.is_empty() || name.starts_with("__")) {
-            self.decoder.record_error(node, format!("invalid label name {name:?}"));
+            self.decoder.record_invalid_value(node, format!("invalid label name {name:?}"));
         }
         labels
     }
 
-    fn read_indicator(&mut self, node: &Node) -> Option<Indicator<String>> {
-        let sli = self.read_fields(node, "sli", &["events", "raw"]);
+    fn read_service_level_indicator(&mut self, node: &Node) -> Option<Indicator<String>> {
+        let sli = self.read_allowed_yaml_fields(node, "sli", &["events", "raw"]);
         match ["events", "raw"].map(|key| sli[key].kind != Kind::Null) {
             [true, false] => {
-                let events = self.read_fields(&sli["events"], "events", &["error_query", "total_query"]);
+                let events =
+                    self.read_allowed_yaml_fields(&sli["events"], "events", &["error_query", "total_query"]);
                 let [errors, total] = ["error_query", "total_query"].map(|key| self.read_query(&events, key));
                 if errors == total {
-                    self.decoder.record_error(&sli["events"], "error_query and total_query must differ");
+                    self.decoder
+                        .record_invalid_value(&sli["events"], "error_query and total_query must differ");
                 }
                 Some(Indicator::Events { errors, total })
             }
             [false, true] => {
-                let raw = self.read_fields(&sli["raw"], "raw", &["error_ratio_query"]);
+                let raw = self.read_allowed_yaml_fields(&sli["raw"], "raw", &["error_ratio_query"]);
                 Some(Indicator::Ratio(self.read_query(&raw, "error_ratio_query")))
             }
             _ => {
-                self.decoder.record_error(node, "sli requires either events or raw");
+                self.decoder.record_invalid_value(node, "sli requires either events or raw");
                 None
             }
         }
@@ -223,31 +233,32 @@ impl Reader<'_> {
     fn read_query(&mut self, fields: &Fields<'_>, key: &str) -> String {
         let template = self.decoder.decode_string(&fields[key]);
         if let Err(error) = parse_query(&template, "5m", self.options) {
-            self.decoder.record_error(&fields[key], format!("{key}: {error}"));
+            self.decoder.record_invalid_value(&fields[key], format!("{key}: {error}"));
         }
         template
     }
 
-    fn read_alert(&mut self, alerting: &Fields<'_>, key: &str) -> Option<AlertSettings> {
-        let fields = self.read_fields(&alerting[key], key, &["disable", "labels", "annotations"]);
+    fn read_burn_rate_alert(&mut self, alerting: &Fields<'_>, key: &str) -> Option<AlertSettings> {
+        let fields =
+            self.read_allowed_yaml_fields(&alerting[key], key, &["disable", "labels", "annotations"]);
         if self.decoder.decode_bool(&fields["disable"]) {
             return None;
         }
         let name = self.decoder.decode_string(&alerting["name"]);
         if name.is_empty() {
-            self.decoder.record_error(
+            self.decoder.record_invalid_value(
                 &alerting["name"],
                 format!("alerting requires a name unless {key} is disabled"),
             );
         }
-        Some(self.read_alert_settings(name, &[alerting, &fields]))
+        Some(self.read_alert_labels_and_annotations(name, &[alerting, &fields]))
     }
 
     /// Reads the no-data alert. If the SLO's other alerts are disabled, it is enabled only when it
     /// is configured explicitly.
     fn read_no_data_alert(&mut self, node: &Node, has_other_alerts: bool) -> Option<NoDataAlert> {
         let allowed_keys = ["disable", "window", "for", "group_timeout", "labels", "annotations"];
-        let fields = self.read_fields(node, "no_data_alert", &allowed_keys);
+        let fields = self.read_allowed_yaml_fields(node, "no_data_alert", &allowed_keys);
         if self.decoder.decode_bool(&fields["disable"]) || (node.kind == Kind::Null && !has_other_alerts) {
             return None;
         }
@@ -259,15 +270,15 @@ impl Reader<'_> {
         let for_duration = duration("for", DEFAULT_NO_DATA_FOR);
         let group_timeout = duration("group_timeout", GROUP_TIMEOUT);
         if window <= 0 {
-            self.decoder.record_error(&fields["window"], "window must be a positive duration");
+            self.decoder.record_invalid_value(&fields["window"], "window must be a positive duration");
         }
 
-        let settings = self.read_alert_settings(NO_DATA_ALERT.to_owned(), &[&fields]);
+        let settings = self.read_alert_labels_and_annotations(NO_DATA_ALERT.to_owned(), &[&fields]);
         Some(NoDataAlert { settings, window, for_duration, group_timeout })
     }
 
     /// Reads the labels and annotations of an alert. Later `levels` override earlier ones.
-    fn read_alert_settings(&mut self, name: String, levels: &[&Fields<'_>]) -> AlertSettings {
+    fn read_alert_labels_and_annotations(&mut self, name: String, levels: &[&Fields<'_>]) -> AlertSettings {
         let [labels, annotations] = ["labels", "annotations"].map(|kind| {
             let mut merged = StringMap::new();
             for node in levels.iter().map(|level| &level[kind]) {
@@ -277,7 +288,7 @@ impl Reader<'_> {
                     self.decoder.decode_string_map(node)
                 };
                 for error in texts.values().filter_map(|text| TemplateText::new(&name, text).err()) {
-                    self.decoder.record_error(node, error);
+                    self.decoder.record_invalid_value(node, error);
                 }
                 merged.extend(texts);
             }

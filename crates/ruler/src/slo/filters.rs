@@ -48,7 +48,7 @@ pub(super) fn counter_selectors(expr: &Expr) -> Vec<&Selector> {
 }
 
 /// Formats a vector matching as `on (…)` or `ignoring (…)`.
-pub(super) fn matching_text(matching: &VectorMatching) -> String {
+pub(super) fn format_vector_matching(matching: &VectorMatching) -> String {
     format!("{} ({})", if matching.on { "on" } else { "ignoring" }, format_label_list(&matching.labels))
 }
 
@@ -56,9 +56,10 @@ pub(super) fn format_label_list<'n>(names: impl IntoIterator<Item = &'n String>)
     names.into_iter().map(|name| golang::quote(name)).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the set operations that restrict the series of `other` to those for which `operand` has
-/// no events. `narrowing` are the matchers of `operand` that also restrict `other`.
-pub(super) fn no_events_condition(
+/// Returns a PromQL suffix, `and … unless …`, that keeps only the series of `other` for which the
+/// counters of `operand` have counted no events. `narrowing` are the matchers of `operand` that
+/// also restrict `other`.
+pub(super) fn build_no_events_promql_filter(
     operand: &Expr,
     other: &Expr,
     matching: &VectorMatching,
@@ -82,8 +83,8 @@ pub(super) fn no_events_condition(
     }
 
     let mut unfiltered = operand.clone();
-    remove_filters(&mut unfiltered);
-    let matching = matching_text(matching);
+    remove_filtering_operators(&mut unfiltered);
+    let matching = format_vector_matching(matching);
     Some(format!("and {matching} ({with_events}) unless {matching} ({unfiltered}) > 0"))
 }
 
@@ -95,7 +96,7 @@ fn has_aggregation(expr: &Expr) -> bool {
     }
 }
 
-fn remove_filters(expr: &mut Expr) {
+fn remove_filtering_operators(expr: &mut Expr) {
     let filtered = match &expr.kind {
         ExprKind::Binary(binary)
             if matches!(binary.op, BinaryOp::And | BinaryOp::Unless)
@@ -109,7 +110,7 @@ fn remove_filters(expr: &mut Expr) {
     if let Some(filtered) = filtered {
         expr.kind = ExprKind::Paren(Box::new(filtered.clone()));
     }
-    expr.children_mut().into_iter().for_each(remove_filters);
+    expr.children_mut().into_iter().for_each(remove_filtering_operators);
 }
 
 /// A rewrite that replaces the counter selectors of one operand of a binary operation with a
@@ -121,8 +122,8 @@ struct CounterReplacement<'e> {
 }
 
 impl CounterReplacement<'_> {
-    /// Replaces the counter selectors in `expr` with the substitute. Returns whether any were
-    /// replaced.
+    /// Replaces the counter selectors in `expr` with the other operand's selector, `substitute`.
+    /// Returns whether any were replaced.
     fn replace_counters_in_expr(&self, expr: &mut Expr) -> bool {
         match &mut expr.kind {
             ExprKind::Selector(selector) => self.replace_counter_selector(selector),
@@ -159,8 +160,8 @@ impl CounterReplacement<'_> {
             }
             has_counter = true;
 
-            // The substituted counter can have several series where the join allows only one, so
-            // sum them.
+            // The counter taken from the other operand can have several series where the vector
+            // matching allows only one, so sum them.
             if let Some(matching) = &binary.matching
                 && ![many, Cardinality::ManyToMany].contains(&matching.cardinality)
             {

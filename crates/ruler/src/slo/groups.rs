@@ -8,19 +8,19 @@ use promql::ast::{Binary, BinaryOp, Call, Cardinality, Selector, VectorMatching}
 use promql::{Expr, ExprKind, ValueType};
 
 use super::filters::{
-    contains_range_or_subquery, event_counting_operand, format_label_list, matching_text,
+    contains_range_or_subquery, event_counting_operand, format_label_list, format_vector_matching,
     returns_subset_of_input,
 };
 
-/// A callback that returns an expression for the relevant series of a selector, or `None` if there
-/// can be none.
+/// A callback that maps a selector of an SLO query to a PromQL expression for its relevant series,
+/// or to `None` if there can be no such series.
 pub(super) type SeriesExprFn<'f> = &'f dyn Fn(&Selector) -> Option<String>;
 
 /// Returns whether the result of `query` can have labels.
 pub(super) fn result_can_have_labels(query: &Expr) -> bool {
     match &query.kind {
         ExprKind::Selector(_) | ExprKind::Matrix(_) => true,
-        ExprKind::Call(call) if call_sets_labels(call) => true,
+        ExprKind::Call(call) if is_label_setting_function_call(call) => true,
         ExprKind::Aggregate(aggregate)
             if !aggregate.without && aggregate.grouping.is_empty() && !returns_subset_of_input(aggregate) =>
         {
@@ -33,31 +33,31 @@ pub(super) fn result_can_have_labels(query: &Expr) -> bool {
     }
 }
 
-/// Returns an expression with one element for each result group of `query` that contains one of
-/// `series`. Only its labels matter, not its values.
-pub(super) fn result_groups_expr(query: &Expr, series: SeriesExprFn<'_>) -> Option<String> {
+/// Returns a PromQL expression with one element for each output label set of `query` to which one
+/// of `series` contributes. Only the labels of the elements matter, not their values.
+pub(super) fn output_label_sets_expr(query: &Expr, series: SeriesExprFn<'_>) -> Option<String> {
     match &query.kind {
         _ if query.value_type() == ValueType::Scalar => None,
         ExprKind::Selector(selector) => series(selector),
         ExprKind::Matrix(matrix) => series(&matrix.selector),
         ExprKind::Aggregate(aggregate) if !returns_subset_of_input(aggregate) => {
-            Some(group_aggregation_expr(
-                &result_groups_expr(&aggregate.expr, series)?,
+            Some(format_promql_group_aggregation(
+                &output_label_sets_expr(&aggregate.expr, series)?,
                 !aggregate.without,
                 &aggregate.grouping,
             ))
         }
-        ExprKind::Call(call) => result_groups_of_call(call, series),
-        ExprKind::Binary(binary) => result_groups_of_binary_op(binary, series),
-        _ => result_groups_expr(query.children().first()?, series),
+        ExprKind::Call(call) => output_label_sets_expr_for_call(call, series),
+        ExprKind::Binary(binary) => output_label_sets_expr_for_binary_op(binary, series),
+        _ => output_label_sets_expr(query.children().first()?, series),
     }
 }
 
-fn call_sets_labels(call: &Call) -> bool {
+fn is_label_setting_function_call(call: &Call) -> bool {
     matches!(call.function.name, "label_replace" | "label_join" | "info")
 }
 
-fn group_aggregation_expr(groups: &str, keeps_labels: bool, labels: &[String]) -> String {
+fn format_promql_group_aggregation(groups: &str, keeps_labels: bool, labels: &[String]) -> String {
     format!(
         "group {} ({}) ({groups})",
         if keeps_labels { "by" } else { "without" },
@@ -65,10 +65,10 @@ fn group_aggregation_expr(groups: &str, keeps_labels: bool, labels: &[String]) -
     )
 }
 
-fn result_groups_of_call(call: &Call, series: SeriesExprFn<'_>) -> Option<String> {
-    let groups = call.args.iter().find_map(|argument| result_groups_expr(argument, series))?;
+fn output_label_sets_expr_for_call(call: &Call, series: SeriesExprFn<'_>) -> Option<String> {
+    let groups = call.args.iter().find_map(|argument| output_label_sets_expr(argument, series))?;
     match call.function.name {
-        name if call_sets_labels(call) => {
+        name if is_label_setting_function_call(call) => {
             let other_args: String =
                 call.args.iter().skip(1).map(|argument| format!(", {argument}")).collect();
             Some(format!("{name}({groups}{other_args})"))
@@ -79,47 +79,48 @@ fn result_groups_of_call(call: &Call, series: SeriesExprFn<'_>) -> Option<String
     }
 }
 
-fn result_groups_of_binary_op(binary: &Binary, series: SeriesExprFn<'_>) -> Option<String> {
+fn output_label_sets_expr_for_binary_op(binary: &Binary, series: SeriesExprFn<'_>) -> Option<String> {
     let Binary { lhs, rhs, .. } = binary;
     let Some(matching) = &binary.matching else {
-        return result_groups_expr(event_counting_operand(binary), series);
+        return output_label_sets_expr(event_counting_operand(binary), series);
     };
     let sides = match (binary.op, matching.cardinality) {
-        (_, Cardinality::ManyToOne) => return result_groups_of_join(lhs, rhs, matching, series),
-        (_, Cardinality::OneToMany) => return result_groups_of_join(rhs, lhs, matching, series),
+        (_, Cardinality::ManyToOne) => return output_label_sets_expr_for_join(lhs, rhs, matching, series),
+        (_, Cardinality::OneToMany) => return output_label_sets_expr_for_join(rhs, lhs, matching, series),
         (BinaryOp::Add | BinaryOp::Or, _)
             if contains_range_or_subquery(lhs) == contains_range_or_subquery(rhs) =>
         {
             vec![lhs, rhs]
         }
-        // Take the groups of a ratio from its divisor: the error series may not exist, but the
-        // total does.
+        // Take the output label sets of an SLO's error ratio from its divisor: the error series may
+        // not exist, but the total does.
         (BinaryOp::Div, _) if contains_range_or_subquery(rhs) && !rhs.all_selectors().is_empty() => vec![rhs],
         _ => vec![event_counting_operand(binary)],
     };
 
-    let groups: Vec<String> = sides.into_iter().filter_map(|side| result_groups_expr(side, series)).collect();
+    let groups: Vec<String> =
+        sides.into_iter().filter_map(|side| output_label_sets_expr(side, series)).collect();
     let groups = (!groups.is_empty()).then(|| format!("({})", groups.join(" or ")))?;
     Some(if binary.op.is_set_operator() {
         groups
     } else {
-        group_aggregation_expr(&groups, matching.on, &matching.labels)
+        format_promql_group_aggregation(&groups, matching.on, &matching.labels)
     })
 }
 
-fn result_groups_of_join(
+fn output_label_sets_expr_for_join(
     many: &Expr,
     one: &Expr,
     matching: &VectorMatching,
     series: SeriesExprFn<'_>,
 ) -> Option<String> {
-    let groups = result_groups_expr(many, series)?;
+    let groups = output_label_sets_expr(many, series)?;
     if contains_range_or_subquery(many) && matching.include.is_empty() {
         return Some(groups);
     }
 
     let included = format_label_list(&matching.include);
     let one =
-        if contains_range_or_subquery(many) { one.to_string() } else { result_groups_expr(one, series)? };
-    Some(format!("({groups} * {} group_left ({included}) ({one}))", matching_text(matching)))
+        if contains_range_or_subquery(many) { one.to_string() } else { output_label_sets_expr(one, series)? };
+    Some(format!("({groups} * {} group_left ({included}) ({one}))", format_vector_matching(matching)))
 }

@@ -12,7 +12,7 @@ use regex::Regex;
 use super::counting::COUNTED_WINDOW;
 use super::filters::counter_selectors;
 use super::groups::result_can_have_labels;
-use super::inputs::{Inputs, traffic_selectors};
+use super::inputs::{Inputs, service_liveness_selectors};
 use super::operands::{fill_absent_operands, is_sum_of_counts, may_filter_out_series};
 
 #[allow(clippy::expect_used, reason = "the pattern is a constant")]
@@ -35,14 +35,15 @@ pub(super) struct QueryAnalysis {
     /// The removed fallbacks, such as `or vector(1)`, whose nonzero value would count as events
     /// that did not occur.
     pub(super) inventing_guards: Vec<Guard>,
-    /// The selectors of each query, each with the query's key in the file.
+    /// The selectors of each SLO query, each with the query's key in the SLO file, such as
+    /// `error_query`.
     pub(super) selectors: Vec<(&'static str, Selector)>,
     /// The counter selectors of the error query or the ratio query.
     pub(super) error_counters: Vec<Selector>,
     /// The selectors of good events, whose absence counts as errors.
     pub(super) subtrahends: Vec<Vec<Matcher>>,
-    /// For each filtered operand that counts good events, an expression that is 1 if the total has
-    /// events but the operand's counters have no series.
+    /// For each filtered operand that counts an SLO's good events, an expression that is 1 if the
+    /// SLO's total query has events but the operand's counters have no series.
     pub(super) absent_subtrahends: Vec<String>,
     pub(super) inputs: Inputs,
     /// Whether a filter can remove the total while errors remain, for example below a minimum of
@@ -80,14 +81,14 @@ pub(super) fn parse_expr(text: &str, options: &ParseOptions) -> Result<Expr, Str
 
 impl<Q> Indicator<Q> {
     /// Returns each query of the SLO with its key in the SLO file.
-    pub(super) fn queries_by_key(&self) -> Vec<(&'static str, &Q)> {
+    pub(super) fn queries_with_slo_file_keys(&self) -> Vec<(&'static str, &Q)> {
         match self {
             Self::Events { errors, total } => vec![("error_query", errors), (TOTAL_QUERY, total)],
             Self::Ratio(ratio) => vec![("error_ratio_query", ratio)],
         }
     }
 
-    fn queries_with_roles_mut(&mut self) -> Vec<(Role, &mut Q)> {
+    fn slo_queries_with_roles_mut(&mut self) -> Vec<(Role, &mut Q)> {
         match self {
             Self::Events { errors, total } => vec![(Role::Errors, errors), (Role::Total, total)],
             Self::Ratio(ratio) => vec![(Role::Ratio, ratio)],
@@ -98,7 +99,7 @@ impl<Q> Indicator<Q> {
 impl Indicator<String> {
     /// Parses the SLO's queries for one window and normalizes them: widens `le` matchers, removes
     /// fallbacks and fills in absent operands.
-    pub(super) fn normalize_for_window(
+    pub(super) fn normalize_slo_queries_for_window(
         &self,
         window: &str,
         options: &ParseOptions,
@@ -113,21 +114,21 @@ impl Indicator<String> {
 
         let mut analysis = QueryAnalysis::default();
         let mut indicator = original.clone();
-        for (role, query) in indicator.queries_with_roles_mut() {
+        for (role, query) in indicator.slo_queries_with_roles_mut() {
             widen_le_and_quantile_matchers(query);
             // Keep a fallback such as `or vector(0)` in a ratio query: it decides how an idle
             // window counts, which is the author's choice.
             if role != Role::Ratio {
-                remove_fallback_guards(query, role, &mut analysis.inventing_guards);
+                remove_query_fallbacks(query, role, &mut analysis.inventing_guards);
             }
         }
-        analysis.record_selectors(&original, &indicator);
+        analysis.record_slo_query_selectors(&original, &indicator);
 
-        for (_, query) in indicator.queries_with_roles_mut() {
+        for (_, query) in indicator.slo_queries_with_roles_mut() {
             fill_absent_operands(query, options, &mut analysis)?;
         }
         if model::time::parse_duration(window).is_ok_and(|window_ms| window_ms == COUNTED_WINDOW) {
-            for (_, query) in indicator.queries_with_roles_mut() {
+            for (_, query) in indicator.slo_queries_with_roles_mut() {
                 analysis.inputs.skip_series_without_buckets(query, options)?;
             }
         }
@@ -137,8 +138,8 @@ impl Indicator<String> {
 
 impl QueryAnalysis {
     /// Records the selectors that the queries read, before further rewrites add more.
-    fn record_selectors(&mut self, original: &Indicator<Expr>, unguarded: &Indicator<Expr>) {
-        for (key, query) in unguarded.queries_by_key() {
+    fn record_slo_query_selectors(&mut self, original: &Indicator<Expr>, unguarded: &Indicator<Expr>) {
+        for (key, query) in unguarded.queries_with_slo_file_keys() {
             self.selectors.extend(
                 distinct_selectors(query.all_selectors()).into_iter().map(|selector| (key, selector)),
             );
@@ -153,7 +154,7 @@ impl QueryAnalysis {
         };
         self.is_ratio_filtered = may_filter_out_series(errors) || may_filter_out_series(total);
         self.error_counters = counter_selectors(errors).into_iter().cloned().collect();
-        self.inputs.traffic = traffic_selectors(original, unguarded);
+        self.inputs.traffic = service_liveness_selectors(original, unguarded);
         self.inputs.grouped_query =
             (!self.inputs.traffic.is_empty() && result_can_have_labels(total)).then(|| total.clone());
     }
@@ -211,7 +212,7 @@ fn widen_le_and_quantile_matchers(expr: &mut Expr) {
 /// Returns a matcher that accepts all formats of the numbers in `matcher`, such as `1` and `1.0`.
 /// Returns `None` if it lists no numbers with further formats.
 fn matcher_for_all_number_formats(matcher: &Matcher) -> Option<Matcher> {
-    let mut spellings: Vec<String> = match matcher.op() {
+    let mut spellings: Vec<String> = match matcher.match_op() {
         MatchOp::Equal => vec![matcher.value().to_owned()],
         MatchOp::Regex => matcher.value().split('|').map(|bound| bound.replace('\\', "")).collect(),
         MatchOp::NotEqual | MatchOp::NotRegex => return None,
@@ -237,39 +238,41 @@ fn matcher_for_all_number_formats(matcher: &Matcher) -> Option<Matcher> {
 
 /// Removes guards, the fallbacks such as `or vector(1)` that protect a query against an empty
 /// result or a division by zero. The generated rules handle both cases themselves.
-fn remove_fallback_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
-    while let Some((guarded, guard)) = split_off_fallback_guard(expr, role) {
+fn remove_query_fallbacks(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
+    while let Some((guarded, guard)) = split_off_outermost_fallback(expr, role) {
         inventing.extend(guard);
         *expr = guarded;
     }
 
-    // Remove guards only inside sums and multiplications or divisions by a scalar. Anywhere else, a
-    // default value can be part of the formula.
+    // Remove fallbacks such as `or vector(1)` only inside sums and multiplications or divisions by
+    // a scalar. Anywhere else, a default value can be part of the formula.
     let adds_up_operands = match &expr.kind {
         ExprKind::Paren(_) => true,
         ExprKind::Aggregate(aggregate) => aggregate.op == AggregateOp::Sum,
         ExprKind::Call(call) => call.function.name == "clamp_min",
         ExprKind::Binary(binary) => match binary.op {
             BinaryOp::Mul | BinaryOp::Div => binary.matching.is_none(),
-            BinaryOp::Add | BinaryOp::Sub => return remove_guards_of_operands(expr, role, inventing),
+            BinaryOp::Add | BinaryOp::Sub => {
+                return remove_fallbacks_from_sum_operands(expr, role, inventing);
+            }
             _ => false,
         },
         _ => false,
     };
     if adds_up_operands {
-        expr.children_mut().into_iter().for_each(|child| remove_fallback_guards(child, role, inventing));
+        expr.children_mut().into_iter().for_each(|child| remove_query_fallbacks(child, role, inventing));
     }
 }
 
-/// Removes the guards from the operands of a sum or difference, but only if its absent operands are
-/// filled with zero instead.
-fn remove_guards_of_operands(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
+/// Removes fallbacks such as `or vector(1)` from the operands of a sum or difference, but only if
+/// another rewrite fills its absent operands with zero instead.
+fn remove_fallbacks_from_sum_operands(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
     let mut unguarded = expr.clone();
     let mut removed = Vec::new();
     unguarded
         .children_mut()
         .into_iter()
-        .for_each(|operand| remove_fallback_guards(operand, role, &mut removed));
+        .for_each(|operand| remove_query_fallbacks(operand, role, &mut removed));
     if matches!(&unguarded.kind, ExprKind::Binary(binary) if is_sum_of_counts(binary)) {
         *expr = unguarded;
         inventing.extend(removed);
@@ -278,7 +281,7 @@ fn remove_guards_of_operands(expr: &mut Expr, role: Role, inventing: &mut Vec<Gu
 
 /// Splits off the outermost operation if it is a guard such as `or vector(1)`. Returns the guarded
 /// expression, and also the guard if its value would count as events.
-fn split_off_fallback_guard(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
+fn split_off_outermost_fallback(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
     let inventing = |text: String, value: Option<f64>| Some(Guard { text, value: value.unwrap_or(1.0) });
     let (guarded, guard) = match &expr.kind {
         ExprKind::Call(call) if call.function.name == "clamp_min" => {

@@ -5,8 +5,8 @@ use promql::{Expr, ExprKind, ParseOptions};
 
 use super::MINUTE;
 use super::buckets::{BOUND_LABEL, Bucket};
-use super::counting::{COUNTED_WINDOW, over_time_expr, presence_expr};
-use super::groups::result_groups_expr;
+use super::counting::{COUNTED_WINDOW, build_has_samples_expr, over_time_expr};
+use super::groups::output_label_sets_expr;
 use super::indicator::{Indicator, distinct_selectors, parse_expr};
 
 /// The lookback in ms: a series counts as existing at the start of a window if it has a sample at
@@ -15,8 +15,8 @@ const LOOKBACK: i64 = 5 * MINUTE;
 
 #[derive(Debug, Default)]
 pub(super) struct Inputs {
-    /// Selectors of which at least one has samples as long as the service reports, even while it is
-    /// idle. Empty if there are no such selectors.
+    /// Selectors of which at least one has samples as long as the SLO's service exposes metrics,
+    /// even while it is idle. Empty if there are no such selectors.
     pub(super) traffic: Vec<Selector>,
     /// The query that reads the `traffic` selectors, if its result has labels.
     pub(super) grouped_query: Option<Expr>,
@@ -28,24 +28,26 @@ pub(super) struct Inputs {
 impl Inputs {
     /// Returns an expression that is 1, without labels, if the inputs have samples in the range.
     /// Returns `None` if that cannot be determined.
-    pub(super) fn presence_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
+    pub(super) fn inputs_have_samples_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
         let reports =
-            |selector| format!("group({})", self.reporting_series_expr(selector, range_ms, offset_ms));
+            |selector| format!("group({})", self.series_with_samples_expr(selector, range_ms, offset_ms));
         let traffic: Vec<String> = self.traffic.iter().map(reports).collect();
         let mut tests = vec![(!traffic.is_empty()).then(|| format!("({})", traffic.join(" or ")))?];
-        tests
-            .extend(self.bucket_selectors().filter_map(|bounds| presence_expr(&bounds, range_ms, offset_ms)));
+        tests.extend(
+            self.bucket_selectors().filter_map(|bounds| build_has_samples_expr(&bounds, range_ms, offset_ms)),
+        );
         Some(format!("({})", tests.join(" and ")))
     }
 
-    /// Returns an expression with the labels of the groups that have samples in the range, or
-    /// `None` if the SLO has no groups.
-    pub(super) fn reporting_groups_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
-        let reporting = |selector: &Selector| Some(self.reporting_series_expr(selector, range_ms, offset_ms));
-        result_groups_expr(self.grouped_query.as_ref()?, &reporting)
+    /// Returns a PromQL expression with the label sets by which the SLO is grouped, for those that
+    /// have samples in the range. Returns `None` if the SLO is not grouped.
+    pub(super) fn groups_with_samples_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
+        let reporting =
+            |selector: &Selector| Some(self.series_with_samples_expr(selector, range_ms, offset_ms));
+        output_label_sets_expr(self.grouped_query.as_ref()?, &reporting)
     }
 
-    fn reporting_series_expr(&self, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
+    fn series_with_samples_expr(&self, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
         let series = over_time_expr("present_over_time", selector, range_ms, offset_ms);
         self.restrict_to_series_with_buckets(&series, selector).unwrap_or(series)
     }
@@ -57,27 +59,28 @@ impl Inputs {
 
     /// Returns an expression for the series that lack one of the buckets for which `selected`
     /// returns `true`.
-    fn series_lacking_buckets(&self, selected: impl Fn(&Bucket) -> bool) -> Option<String> {
+    fn series_lacking_buckets_expr(&self, selected: impl Fn(&Bucket) -> bool) -> Option<String> {
         let buckets = self.buckets.iter().flatten().filter(|bucket| selected(bucket));
         let series: Vec<String> = buckets.map(Bucket::series_lacking_bucket_expr).collect();
         (!series.is_empty()).then(|| format!("({})", series.join(" or ")))
     }
 
-    /// Returns an expression that is 1 for each group in which a series lacks a bucket. It has no
-    /// labels if the group is unknown.
-    pub(super) fn groups_lacking_buckets(&self) -> Option<String> {
-        let lacking =
-            |selector: &Selector| self.series_lacking_buckets(|bucket| bucket.applies_to_selector(selector));
-        match self.grouped_query.as_ref().and_then(|query| result_groups_expr(query, &lacking)) {
+    /// Returns a PromQL expression that is 1 for each label group of the SLO in which a series
+    /// lacks a histogram bucket. It has no labels if the group is unknown.
+    pub(super) fn groups_lacking_buckets_expr(&self) -> Option<String> {
+        let lacking = |selector: &Selector| {
+            self.series_lacking_buckets_expr(|bucket| bucket.is_required_by_selector(selector))
+        };
+        match self.grouped_query.as_ref().and_then(|query| output_label_sets_expr(query, &lacking)) {
             Some(groups) => Some(format!("group without ({BOUND_LABEL}) ({groups})")),
-            None => Some(format!("group({})", self.series_lacking_buckets(|_| true)?)),
+            None => Some(format!("group({})", self.series_lacking_buckets_expr(|_| true)?)),
         }
     }
 
-    /// Restricts `series`, an expression over `selector`, to the series that have their buckets.
-    /// Returns `None` if they need no bucket.
+    /// Restricts `series`, an expression over `selector`, to the series that have the histogram
+    /// buckets that the SLO reads. Returns `None` if they need no bucket.
     fn restrict_to_series_with_buckets(&self, series: &str, selector: &Selector) -> Option<String> {
-        let lacking = self.series_lacking_buckets(|bucket| bucket.applies_to_selector(selector))?;
+        let lacking = self.series_lacking_buckets_expr(|bucket| bucket.is_required_by_selector(selector))?;
         Some(format!("({series} unless ignoring ({BOUND_LABEL}) {lacking})"))
     }
 
@@ -108,36 +111,42 @@ impl Inputs {
     /// that time are unknown, not bad.
     pub(super) fn wrap_with_bucket_presence_check(&self, mut expr: String, window_ms: i64) -> String {
         for bounds in self.bucket_selectors() {
-            if let Some(exists) = presence_expr(&bounds, window_ms, 0) {
+            if let Some(exists) = build_has_samples_expr(&bounds, window_ms, 0) {
                 expr = format!("({expr}) and on () {exists}");
             }
-            if let Some(reported) = presence_expr(&self.traffic, LOOKBACK, window_ms)
-                && let Some(existed) = presence_expr(&bounds, LOOKBACK, window_ms)
+            if let Some(reported) = build_has_samples_expr(&self.traffic, LOOKBACK, window_ms)
+                && let Some(existed) = build_has_samples_expr(&bounds, LOOKBACK, window_ms)
             {
                 expr = format!("({expr}) unless on () ({reported} unless {existed})");
             }
         }
 
-        // Only longer windows need this check; queries over `COUNTED_WINDOW` exclude individual
-        // series instead.
+        // Only windows longer than `COUNTED_WINDOW` need this check for missing buckets; queries
+        // over `COUNTED_WINDOW` exclude individual series instead.
         if window_ms > COUNTED_WINDOW {
             for bucket in self.buckets.iter().flatten() {
-                expr = format!("({expr}) unless on () {}", bucket.incomplete_series_expr(window_ms));
+                expr = format!("({expr}) unless on () {}", bucket.series_with_bucket_gaps_expr(window_ms));
             }
         }
         expr
     }
 }
 
-/// Returns the selectors for [`Inputs::traffic`]. `original` still has the guards that `rewritten`
-/// lacks.
-pub(super) fn traffic_selectors(original: &Indicator<Expr>, rewritten: &Indicator<Expr>) -> Vec<Selector> {
+/// Returns the selectors that show whether the SLO's service exposes metrics, for
+/// [`Inputs::traffic`]. `original` still has the fallbacks, such as `or vector(0)`, that
+/// `rewritten` lacks.
+pub(super) fn service_liveness_selectors(
+    original: &Indicator<Expr>,
+    rewritten: &Indicator<Expr>,
+) -> Vec<Selector> {
     let mut selectors = match rewritten {
-        // A total query without selectors counts time slices, so the error query has to show that
-        // the service reports.
+        // If the SLO's total query has no selectors, it counts time slices, so only the error query
+        // can show that the service exposes metrics.
         Indicator::Events { errors, total } if total.all_selectors().is_empty() => {
-            let is_guarded =
-                original.queries_by_key().first().is_some_and(|(_, errors)| contains_or_fallback(errors));
+            let is_guarded = original
+                .queries_with_slo_file_keys()
+                .first()
+                .is_some_and(|(_, errors)| has_constant_fallback(errors));
             if is_guarded || counts_samples_as_failures(errors) { Vec::new() } else { errors.all_selectors() }
         }
         Indicator::Ratio(ratio)
@@ -157,12 +166,13 @@ pub(super) fn traffic_selectors(original: &Indicator<Expr>, rewritten: &Indicato
 }
 
 /// Returns whether `expr` contains a fallback such as `or vector(0)`.
-fn contains_or_fallback(expr: &Expr) -> bool {
+fn has_constant_fallback(expr: &Expr) -> bool {
     matches!(&expr.kind, ExprKind::Binary(binary) if binary.op == BinaryOp::Or && binary.rhs.all_selectors().is_empty())
-        || expr.children().into_iter().any(contains_or_fallback)
+        || expr.children().into_iter().any(has_constant_fallback)
 }
 
-/// Returns whether every sample counts as a failure, so that a healthy service has no samples.
+/// Returns whether the SLO error query `errors` counts every sample as a failure, so that a healthy
+/// service has no samples.
 fn counts_samples_as_failures(errors: &Expr) -> bool {
     let is_alerts = |selector: &Selector| {
         selector.matchers.iter().any(|matcher| matcher.name() == "__name__" && matcher.value() == "ALERTS")
@@ -176,7 +186,8 @@ fn counts_samples_as_failures(errors: &Expr) -> bool {
         {
             true
         }
-        // Subtracted samples are good events, and the divisor counts all events.
+        // Samples on the right-hand side are not failures: in a subtraction they count the SLO's
+        // good events, and in a division all events.
         ExprKind::Binary(binary) if binary.op == BinaryOp::Sub => false,
         ExprKind::Binary(binary) if binary.op == BinaryOp::Div => counts_samples_as_failures(&binary.lhs),
         _ => errors.children().into_iter().any(counts_samples_as_failures),

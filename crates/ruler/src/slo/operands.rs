@@ -11,9 +11,10 @@ use promql::ast::{AggregateOp, Binary, BinaryOp, Cardinality, VectorMatching};
 use promql::{Expr, ExprKind, ParseOptions};
 
 use super::buckets::{BOUND_LABEL, Bucket, NAME_LABEL, is_bucket_selector, is_same_histogram};
-use super::counting::{COUNTED_WINDOW, presence_expr};
+use super::counting::{COUNTED_WINDOW, build_has_samples_expr};
 use super::filters::{
-    counter_selectors, format_label_list, matching_text, no_events_condition, returns_subset_of_input,
+    build_no_events_promql_filter, counter_selectors, format_label_list, format_vector_matching,
+    returns_subset_of_input,
 };
 use super::indicator::{QueryAnalysis, constant_value, parse_expr, without_parentheses};
 
@@ -24,8 +25,8 @@ pub(super) const OPERAND_LABEL: &str = "sloth_operand";
 enum Fill {
     Nowhere,
     Everywhere,
-    /// Fills in zero only under a condition. Holds, for the left and the right operand, the set
-    /// operations that select the series of the other side for which a zero is filled in.
+    /// Substitutes zero for an absent operand only under a condition. Holds one PromQL condition
+    /// (set operations) per operand, which selects the other operand's series that get a zero.
     Where([Option<String>; 2]),
 }
 
@@ -50,7 +51,7 @@ pub(super) fn fill_absent_operands(
     }
 
     let ExprKind::Binary(binary) = &mut expr.kind else { return Ok(()) };
-    match (fill, subtracted_ratio(binary)) {
+    match (fill, division_subtracted_from_constant(binary)) {
         (Fill::Nowhere, _) => {}
         (Fill::Everywhere, _) if binary.op == BinaryOp::Add => {
             *expr = parse_expr(&format_sum_as_aggregation(binary), options)?
@@ -75,15 +76,16 @@ fn plan_zero_fill_for_sum(binary: &Binary) -> Fill {
     let Binary { lhs, rhs, .. } = binary;
     match one_to_one_matching(binary) {
         _ if is_sum_of_counts(binary) => Fill::Everywhere,
-        Some(matching) if is_event_count(lhs) && is_event_count(rhs) => {
-            Fill::Where([zero_fill_condition(lhs, rhs, matching), zero_fill_condition(rhs, lhs, matching)])
-        }
+        Some(matching) if is_event_count(lhs) && is_event_count(rhs) => Fill::Where([
+            absent_operand_zero_condition(lhs, rhs, matching),
+            absent_operand_zero_condition(rhs, lhs, matching),
+        ]),
         _ => Fill::Nowhere,
     }
 }
 
 fn plan_zero_fill_for_difference(binary: &Binary, analysis: &mut QueryAnalysis) -> Fill {
-    let ratio = subtracted_ratio(binary);
+    let ratio = division_subtracted_from_constant(binary);
     let (operation, good, total) = match ratio {
         Some(share) => (share, &share.lhs, &share.rhs),
         None if counts_events_or_time_slices(&binary.lhs) => (binary, &binary.rhs, &binary.lhs),
@@ -97,8 +99,11 @@ fn plan_zero_fill_for_difference(binary: &Binary, analysis: &mut QueryAnalysis) 
 
     let good_counters: Vec<_> = counter_selectors(good).into_iter().cloned().collect();
     analysis.subtrahends.extend(good_counters.iter().map(|counter| counter.matchers.clone()));
-    let buckets =
-        Bucket::find_in_query(good, total, &matchers_restricting_other_operand(good, total, matching));
+    let buckets = Bucket::find_buckets_in_sli_query(
+        good,
+        total,
+        &matchers_restricting_other_operand(good, total, matching),
+    );
     if !buckets.is_empty() {
         analysis.inputs.buckets.push(buckets);
     }
@@ -106,17 +111,17 @@ fn plan_zero_fill_for_difference(binary: &Binary, analysis: &mut QueryAnalysis) 
     let is_one_to_one = matching.cardinality == Cardinality::OneToOne;
     let is_plain = ratio.is_none() || !matching.on && matching.labels.is_empty();
     if is_one_to_one && is_plain && is_zero_if_absent(good, total, matching) {
-        return if selects_only_bucket_of_total(good, total) { Fill::Nowhere } else { Fill::Everywhere };
+        return if selects_bucket_of_same_histogram(good, total) { Fill::Nowhere } else { Fill::Everywhere };
     }
 
-    let exists = presence_expr(&good_counters, COUNTED_WINDOW, 0);
+    let exists = build_has_samples_expr(&good_counters, COUNTED_WINDOW, 0);
     analysis.absent_subtrahends.extend(exists.map(|exists| format!("group(({total}) > 0) unless {exists}")));
-    let condition = zero_fill_condition(good, total, matching).filter(|_| is_one_to_one);
+    let condition = absent_operand_zero_condition(good, total, matching).filter(|_| is_one_to_one);
     Fill::Where(if ratio.is_some() { [condition, None] } else { [None, condition] })
 }
 
-fn zero_fill_condition(operand: &Expr, other: &Expr, matching: &VectorMatching) -> Option<String> {
-    no_events_condition(
+fn absent_operand_zero_condition(operand: &Expr, other: &Expr, matching: &VectorMatching) -> Option<String> {
+    build_no_events_promql_filter(
         operand,
         other,
         matching,
@@ -124,11 +129,11 @@ fn zero_fill_condition(operand: &Expr, other: &Expr, matching: &VectorMatching) 
     )
 }
 
-/// Formats `binary` with a zero filled in on each side, for the series of the other side that meet
-/// that side's condition.
+/// Formats `binary` as PromQL in which each operand defaults to zero for those series of the other
+/// operand that meet its entry in `conditions`.
 fn format_with_zero_fill(binary: &Binary, conditions: &[Option<String>; 2]) -> String {
     let Binary { lhs, rhs, .. } = binary;
-    let Some(matching) = one_to_one_matching(binary).map(matching_text) else {
+    let Some(matching) = one_to_one_matching(binary).map(format_vector_matching) else {
         return Expr { kind: ExprKind::Binary(Box::new(binary.clone())), span: lhs.span }.to_string();
     };
     let side = |operand: &Expr, other: &Expr, condition: &Option<String>| match condition {
@@ -153,7 +158,7 @@ pub(super) fn is_sum_of_counts(binary: &Binary) -> bool {
 
 /// Returns whether the result of `expr` can lack a series that has events.
 pub(super) fn may_filter_out_series(expr: &Expr) -> bool {
-    has_filter(expr, false) || has_comparison(expr)
+    has_series_dropping_operation(expr, false) || has_comparison(expr)
 }
 
 fn has_comparison(expr: &Expr) -> bool {
@@ -161,10 +166,10 @@ fn has_comparison(expr: &Expr) -> bool {
         || expr.children().into_iter().any(has_comparison)
 }
 
-/// Returns whether an operand has a filter that can drop series. With `picks_slices`, a comparison
-/// selects time slices for `count_over_time` and is not a filter: an empty result means zero
-/// slices.
-fn has_filter(expr: &Expr, picks_slices: bool) -> bool {
+/// Returns whether `expr` has an operation that can drop series, such as a comparison or `topk`.
+/// With `picks_slices`, a comparison only selects the time slices that `count_over_time` counts,
+/// and is ignored: an empty result means zero slices.
+fn has_series_dropping_operation(expr: &Expr, picks_slices: bool) -> bool {
     let filters = match &expr.kind {
         ExprKind::Binary(binary) if binary.op.is_comparison() && !binary.return_bool => {
             !picks_slices || binary.matching.is_some()
@@ -174,7 +179,9 @@ fn has_filter(expr: &Expr, picks_slices: bool) -> bool {
             // No need to recurse: `is_sum_of_counts` checks the operands that are filled with zero
             // for filters.
             BinaryOp::Add => return !is_sum_of_counts(binary),
-            BinaryOp::Sub => return !is_sum_of_counts(binary) || has_filter(&binary.lhs, picks_slices),
+            BinaryOp::Sub => {
+                return !is_sum_of_counts(binary) || has_series_dropping_operation(&binary.lhs, picks_slices);
+            }
             _ => true,
         },
         ExprKind::Aggregate(aggregate) => aggregate.op.has_param() && aggregate.op != AggregateOp::Quantile,
@@ -182,7 +189,7 @@ fn has_filter(expr: &Expr, picks_slices: bool) -> bool {
         _ => false,
     };
     let picks_slices = picks_slices || counts_time_slices(expr);
-    filters || expr.children().into_iter().any(|child| has_filter(child, picks_slices))
+    filters || expr.children().into_iter().any(|child| has_series_dropping_operation(child, picks_slices))
 }
 
 fn counts_time_slices(expr: &Expr) -> bool {
@@ -211,7 +218,7 @@ fn is_event_count(expr: &Expr) -> bool {
 fn is_zero_if_absent(operand: &Expr, other: &Expr, matching: &VectorMatching) -> bool {
     is_event_count(operand)
         && matchers_restricting_other_operand(operand, other, matching).is_empty()
-        && !has_filter(operand, false)
+        && !has_series_dropping_operation(operand, false)
 }
 
 /// Returns the matchers of `operand` that also restrict `other` through vector matching. In
@@ -263,7 +270,7 @@ fn keeps_label(expr: &Expr, name: &str) -> bool {
 }
 
 /// Returns the division in `1 - good / all`, if `binary` has that form.
-fn subtracted_ratio(binary: &Binary) -> Option<&Binary> {
+fn division_subtracted_from_constant(binary: &Binary) -> Option<&Binary> {
     let ExprKind::Binary(share) = &without_parentheses(&binary.rhs).kind else { return None };
     let is_complement = binary.op == BinaryOp::Sub && constant_value(&binary.lhs).is_some();
     (is_complement && share.op == BinaryOp::Div).then_some(&**share)
@@ -271,7 +278,7 @@ fn subtracted_ratio(binary: &Binary) -> Option<&Binary> {
 
 /// Returns whether `good` only selects a bucket of the histograms in `total`. Histograms expose
 /// their buckets even while these are empty.
-fn selects_only_bucket_of_total(good: &Expr, total: &Expr) -> bool {
+fn selects_bucket_of_same_histogram(good: &Expr, total: &Expr) -> bool {
     let counts = counter_selectors(total);
     let is_same_as_total = |bucket| counts.iter().any(|count| is_same_histogram(count, bucket));
     counter_selectors(good)
@@ -299,8 +306,8 @@ fn format_sum_as_aggregation(binary: &Binary) -> String {
 
 /// Formats the right side of a difference, with a zero for each series that only the left side has.
 fn format_subtrahend_with_zero_fill(binary: &Binary) -> String {
-    // `a - b` has the same series as `a`, so only the innermost minuend is repeated. Otherwise the
-    // size would double with each further operand.
+    // `a - b` has the same series as `a`, so only the leftmost operand of a chain of subtractions
+    // is repeated. Otherwise the query's size would double with each further operand.
     let mut minuend = &binary.lhs;
     while let ExprKind::Binary(inner) = &without_parentheses(minuend).kind
         && inner.op == BinaryOp::Sub
@@ -309,6 +316,6 @@ fn format_subtrahend_with_zero_fill(binary: &Binary) -> String {
         minuend = &inner.lhs;
     }
 
-    let matching = binary.matching.as_ref().map(matching_text).unwrap_or_default();
+    let matching = binary.matching.as_ref().map(format_vector_matching).unwrap_or_default();
     format!("(({}) or {matching} 0 * ({minuend}))", binary.rhs)
 }

@@ -13,8 +13,8 @@ use model::seam::BoxFuture;
 use model::{Failure, Labels, Matcher, Sample, StepGrid, TimeRange, stale_nan};
 use promql::ParseOptions;
 
-use super::counting::{COUNTED_WINDOW, exact_rates_expr, presence_expr};
-use super::expiry::{first_day_if_later_than_traffic, steps_with_lost_series};
+use super::counting::{COUNTED_WINDOW, build_has_samples_expr, build_unextrapolated_rate_query};
+use super::expiry::{first_sample_day_if_traffic_is_older, steps_with_lost_series};
 use super::indicator::Indicator;
 use super::rules::{
     ABSENT, COVERAGE, ERRORS, EVENTS, GROUP_ABSENT, INVALID, LONG_WINDOWS, PENDING_ERRORS, PENDING_EVENTS,
@@ -26,8 +26,8 @@ use crate::{Group, Rule, RuleScope};
 /// The longest gap between two samples of a counter whose increase is still counted, in ms. The
 /// alerts read equally far back.
 const MAX_GAP: i64 = 3 * DAY;
-/// How long a sample affects the counts, in ms: one window plus the lookback of the last recorded
-/// sample.
+/// How long an input sample affects an SLO's event and error counts, in ms: one window plus the
+/// lookback of the last recorded sample.
 pub(super) const SAMPLE_REACH: i64 = 10 * MINUTE;
 /// The relative difference between recomputed and recorded values that is attributed to
 /// floating-point rounding.
@@ -35,14 +35,15 @@ const ROUNDING_TOLERANCE: f64 = 1e-9;
 /// The fraction by which recomputed counts may be below the recorded ones without any lost sample,
 /// because they are evaluated at other seconds of the minute.
 const RECOUNT_TOLERANCE: f64 = 1e-3;
-/// The query revision value that excludes counts from every error budget.
+/// The revision number of an SLO's queries that excludes the counts recorded with it from every
+/// error budget.
 const NO_REVISION: f64 = 0.0;
 
 /// The storage interface through which a backfill queries and writes the series of the SLO's
 /// tenant.
 pub(super) trait Store: Sync {
     /// Runs a range query in the scope of the SLO: this cluster, or all regions for a global SLO.
-    fn query_in_scope<'a>(
+    fn query_range_in_slo_scope<'a>(
         &'a self,
         expr: &'a str,
         grid: StepGrid,
@@ -65,7 +66,7 @@ pub(super) trait Store: Sync {
     /// Returns whether retention may delete some series earlier than others.
     fn has_selective_retention(&self) -> bool;
 
-    fn write_change(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>>;
+    fn write_backfilled_samples(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>>;
 }
 
 /// The samples that a backfill writes, and the time range that they replace.
@@ -79,11 +80,12 @@ pub(super) struct Change {
 /// Selects the series that a backfill brings up to date.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Update<'r> {
-    /// Updates the event and error counts that the budget sums. A series is left unchanged if it
-    /// deviates by less than the fraction `tolerance` of its sum.
+    /// Updates the event and error counts that the SLO's error budget sums. A stored series is left
+    /// unchanged if it deviates from the recomputed one by less than the fraction `tolerance` of
+    /// its sum.
     Counts { tolerance: f64 },
-    /// Updates the counts that are older than a day. The periodic check no longer corrects them, so
-    /// a lower recomputed count means that samples were lost.
+    /// Updates the SLO's event and error counts that are older than a day. The periodic check no
+    /// longer corrects them, so a lower recomputed count means that input samples were lost.
     OldCounts,
     /// Writes the series of a rule only at steps that have no recorded value.
     Fill(&'r Rule),
@@ -105,13 +107,13 @@ impl Update<'_> {
 pub(super) struct UpdateOutcome {
     pub(super) has_inputs: bool,
     pub(super) samples: usize,
-    /// The time up to which the error samples counted by an earlier query revision are lost. Older
-    /// counts must not be recomputed.
+    /// The time up to which the error samples that an earlier revision of the SLO's queries counted
+    /// have since been lost. Older counts must not be recomputed.
     pub(super) errors_lost_until: Option<i64>,
 }
 
 impl UpdateOutcome {
-    pub(super) fn merge(&mut self, other: Self) {
+    pub(super) fn merge_backfill_outcome(&mut self, other: Self) {
         self.has_inputs |= other.has_inputs;
         self.samples += other.samples;
         self.errors_lost_until = self.errors_lost_until.max(other.errors_lost_until);
@@ -128,7 +130,7 @@ struct Recount<'c> {
     /// For each step, whether its counts were recorded by the current revision of the SLO's
     /// queries.
     is_same_revision: &'c [bool],
-    /// The steps that have both recomputed and recorded counts.
+    /// The query steps that have both recomputed and recorded SLO counts.
     steps: Vec<usize>,
     grid: StepGrid,
 }
@@ -151,8 +153,8 @@ pub(crate) struct History {
     is_ratio: bool,
     /// An expression that has a value at the times for which the SLO's input samples are stored.
     inputs_present_expr: Option<String>,
-    /// An expression that has a value at the times at which every selector has samples from before
-    /// the window.
+    /// An expression that has a value at the times at which every selector of the SLO has samples
+    /// from before the counted range window.
     all_inputs_present_expr: Option<String>,
     /// An expression that has a value at the times at which an error counter has samples.
     errors_present_expr: Option<String>,
@@ -163,11 +165,11 @@ pub(crate) struct History {
 
 impl History {
     pub(super) fn new(slo: &Slo, scope: RuleScope, options: &ParseOptions) -> Result<Self, String> {
-        let (indicator, findings) = slo.indicator.normalize_for_window("5m", options)?;
+        let (indicator, findings) = slo.indicator.normalize_slo_queries_for_window("5m", options)?;
         let mut counts = match &indicator {
             Indicator::Events { errors, total } => vec![
-                (EVENTS.to_owned(), exact_rates_expr(total, MAX_GAP, options)?),
-                (ERRORS.to_owned(), exact_rates_expr(errors, MAX_GAP, options)?),
+                (EVENTS.to_owned(), build_unextrapolated_rate_query(total, MAX_GAP, options)?),
+                (ERRORS.to_owned(), build_unextrapolated_rate_query(errors, MAX_GAP, options)?),
             ],
             Indicator::Ratio(ratio) => vec![(format!("{RATIO}5m"), format!("({ratio}) < Inf"))],
         };
@@ -180,7 +182,7 @@ impl History {
             .selectors
             .iter()
             .filter_map(|(_, selector)| {
-                presence_expr(std::slice::from_ref(selector), SAMPLE_REACH, COUNTED_WINDOW)
+                build_has_samples_expr(std::slice::from_ref(selector), SAMPLE_REACH, COUNTED_WINDOW)
             })
             .collect();
         let scope_value = if scope == RuleScope::Local { "" } else { GLOBAL };
@@ -188,26 +190,27 @@ impl History {
         Ok(Self {
             id: slo.id(),
             period: slo.period,
-            revision: slo.query_revision(options)?,
+            revision: slo.sli_queries_hash(options)?,
             guard_values: findings.inventing_guards.iter().map(|guard| guard.value).collect(),
-            matchers: slo.series_matchers(scope),
+            matchers: slo.slo_series_matchers(scope),
             local_matchers: format!("{SLO_ID_LABEL}={:?}, {SCOPE_LABEL}={scope_value:?}", slo.id()),
             counts,
             is_ratio: matches!(indicator, Indicator::Ratio(_)),
-            inputs_present_expr: findings.inputs.presence_expr(SAMPLE_REACH, 0),
+            inputs_present_expr: findings.inputs.inputs_have_samples_expr(SAMPLE_REACH, 0),
             all_inputs_present_expr: (!presences.is_empty()).then(|| presences.join(" and ")),
             traffic: findings.inputs.traffic.into_iter().map(|selector| selector.matchers).collect(),
-            errors_present_expr: presence_expr(&findings.error_counters, COUNTED_WINDOW, 0),
+            errors_present_expr: build_has_samples_expr(&findings.error_counters, COUNTED_WINDOW, 0),
             errors: findings.error_counters.into_iter().map(|selector| selector.matchers).collect(),
             subtrahends: findings.subtrahends,
         })
     }
 
-    /// Returns the rules of `group` that are backfilled after the counts, in order.
-    pub(super) fn derived_rules<'g>(&self, group: &'g Group) -> Vec<&'g Rule> {
+    /// Returns the SLO rules of `group` that are backfilled after the event and error counts, in
+    /// order.
+    pub(super) fn derived_slo_rules_to_backfill<'g>(&self, group: &'g Group) -> Vec<&'g Rule> {
         let is_derived = |rule: &&Rule| {
-            // Long windows are not backfilled: each sample would read up to three days of raw
-            // samples, and only alerts use them.
+            // Error ratios over long windows are not backfilled: each sample would read up to three
+            // days of raw samples, and only alerts use them.
             let is_long = rule.name.strip_prefix(RATIO).is_some_and(|window| LONG_WINDOWS.contains(&window));
             let is_count = [REVISION, SELECTOR_SERIES].contains(&rule.name.as_str())
                 || self.counts.iter().any(|(name, _)| *name == rule.name);
@@ -221,15 +224,15 @@ impl History {
 
     /// Returns whether part of the SLO period that ends at `end` was recorded by another revision
     /// of the queries.
-    pub(super) async fn has_counts_of_other_revision(
+    pub(super) async fn has_counts_from_other_query_revision(
         &self,
         store: &dyn Store,
         end: i64,
     ) -> Result<bool, Failure> {
-        let recorded = format!("{REVISION}{{{}}}[{}]", self.local_matchers, self.period.window_name());
+        let recorded = format!("{REVISION}{{{}}}[{}]", self.local_matchers, self.period.to_duration_string());
         let expr =
             format!("min_over_time({recorded}) != {0} or max_over_time({recorded}) != {0}", self.revision);
-        Ok(!store.query_local_cluster(&expr, StepGrid::range(end, end, MINUTE)).await?.is_empty())
+        Ok(!store.query_local_cluster(&expr, StepGrid::for_range_query(end, end, MINUTE)).await?.is_empty())
     }
 
     /// Returns the earliest time in `range` from which the SLO's inputs are complete. Good events
@@ -241,17 +244,21 @@ impl History {
         range: TimeRange,
     ) -> Result<i64, Failure> {
         let mut first_day =
-            first_day_if_later_than_traffic(store, &self.subtrahends, &self.traffic, range).await?;
+            first_sample_day_if_traffic_is_older(store, &self.subtrahends, &self.traffic, range).await?;
 
-        // Errors that begin right at midnight have probably expired before that. An error counter
-        // can also start with the first error, but rarely at exactly that time.
+        // If the error samples begin right at midnight, older ones have probably expired. An error
+        // counter can also start with the first error, but rarely at exactly that time.
         if store.has_selective_retention()
             && let Some(has_errors) = &self.errors_present_expr
             && let Some(day) =
-                first_day_if_later_than_traffic(store, &self.errors, &self.traffic, range).await?
+                first_sample_day_if_traffic_is_older(store, &self.errors, &self.traffic, range).await?
         {
             let time = day + COUNTED_WINDOW;
-            if !store.query_in_scope(has_errors, StepGrid::range(time, time, MINUTE)).await?.is_empty() {
+            if !store
+                .query_range_in_slo_scope(has_errors, StepGrid::for_range_query(time, time, MINUTE))
+                .await?
+                .is_empty()
+            {
                 first_day = first_day.max(Some(day));
             }
         }
@@ -260,7 +267,7 @@ impl History {
 
     /// Backfills the series selected by `update` at the steps of `grid`. The last step must be the
     /// present or already up to date, so callers proceed from new to old.
-    pub(super) async fn backfill_steps(
+    pub(super) async fn backfill_slo_series(
         &self,
         store: &dyn Store,
         group: &Group,
@@ -269,18 +276,18 @@ impl History {
     ) -> Result<UpdateOutcome, Failure> {
         let (updated, change) = match update {
             Update::Counts { .. } | Update::OldCounts => {
-                self.plan_count_changes(store, group, update, grid).await?
+                self.plan_slo_count_corrections(store, group, update, grid).await?
             }
             Update::Fill(rule) | Update::Replace(rule) => {
                 let mut computed =
                     compute_rule_series(store, rule, &self.derived_rule_backfill_expr(rule), grid).await?;
                 let stored = self.read_recorded_series(store, &rule.name, grid).await?;
-                let is_known = steps_with_value(&computed, grid);
+                let is_known = has_value_at_each_step(&computed, grid);
                 let change = if matches!(update, Update::Fill(_)) {
-                    plan_missing_sample_writes(&computed, &steps_with_value(&stored, grid), grid)
+                    plan_missing_sample_writes(&computed, &has_value_at_each_step(&stored, grid), grid)
                 } else {
                     keep_stored_values_at_uncomputed_steps(&mut computed, &stored, &is_known);
-                    plan_corrections(&computed, &stored, grid, ROUNDING_TOLERANCE)
+                    plan_stored_sample_corrections(&computed, &stored, grid, ROUNDING_TOLERANCE)
                 };
                 (UpdateOutcome { has_inputs: is_known.contains(&true), ..UpdateOutcome::default() }, change)
             }
@@ -288,13 +295,13 @@ impl History {
 
         let samples = change.series.iter().map(|(_, samples)| samples.len()).sum();
         if samples > 0 {
-            store.write_change(change).await?;
+            store.write_backfilled_samples(change).await?;
         }
         Ok(UpdateOutcome { samples, ..updated })
     }
 
-    /// Returns the expression of `rule`, restricted so that constants and guards produce no values
-    /// before there is data.
+    /// Returns the expression of `rule`, restricted so that constants and fallbacks such as
+    /// `or vector(0)` produce no values before the SLO has input data.
     fn derived_rule_backfill_expr(&self, rule: &Rule) -> String {
         let reads_inputs =
             rule.name.strip_prefix(RATIO).is_some_and(|window| SHORT_WINDOWS.contains(&window));
@@ -303,15 +310,20 @@ impl History {
                 format!("({}) and on () {inputs_present}", rule.expr)
             }
             _ if rule.tree.all_selectors().is_empty() => {
-                format!("({}) and on () {RATIO}{}{{{}}}", rule.expr, self.period.window_name(), self.matchers)
+                format!(
+                    "({}) and on () {RATIO}{}{{{}}}",
+                    rule.expr,
+                    self.period.to_duration_string(),
+                    self.matchers
+                )
             }
             _ => rule.expr.clone(),
         }
     }
 
-    /// Recomputes the counts and their revision. Returns whether there are inputs, and the change
-    /// that corrects the stored series.
-    async fn plan_count_changes(
+    /// Recomputes the SLO's event and error counts and the series that records its query revision.
+    /// Returns whether there are input samples, and the write that corrects the stored series.
+    async fn plan_slo_count_corrections(
         &self,
         store: &dyn Store,
         group: &Group,
@@ -330,7 +342,7 @@ impl History {
             }
             None => Columns::new(),
         };
-        let mut is_known = steps_with_value(&computed, grid);
+        let mut is_known = has_value_at_each_step(&computed, grid);
         let has_inputs = is_known.contains(&true);
 
         let mut stored = Columns::new();
@@ -341,9 +353,9 @@ impl History {
             }
         }
 
-        let has_counts = steps_with_value(&stored, grid);
+        let has_counts = has_value_at_each_step(&stored, grid);
         let revisions = self.read_recorded_series(store, REVISION, grid).await?;
-        let has_revision = steps_with_value(&revisions, grid);
+        let has_revision = has_value_at_each_step(&revisions, grid);
         let is_same_revision = |step: usize| {
             revisions
                 .values()
@@ -366,11 +378,11 @@ impl History {
             let lost = self.steps_with_lost_samples(store, update, recount, &series_counts).await?;
             lost.iter().for_each(|step| is_known[*step] = false);
 
-            // Exclude all earlier steps too: excluding only the minutes with lost errors would make
-            // the time around them look error-free.
+            // Leave all earlier steps out of the recount too: leaving out only the minutes with
+            // lost error samples would make the time around them look error-free.
             if let Some(last) = lost.into_iter().filter(|step| !is_same_revision[*step]).max() {
                 is_known[..last].fill(false);
-                errors_lost_until = Some(grid.time_at(last));
+                errors_lost_until = Some(grid.time_at_step(last));
             }
 
             for rule in group.rules.iter().filter(|rule| rule.name == SELECTOR_SERIES) {
@@ -378,27 +390,28 @@ impl History {
             }
         }
 
-        // Leave the recorded series counts of other selectors untouched, to detect lost series
-        // after a later edit of the queries.
+        // Keep the recorded series counts of selectors that the SLO's queries no longer use, to
+        // detect lost series after a later edit of the queries.
         series_counts.retain(|labels, _| computed.contains_key(labels));
         stored.extend(series_counts);
         stored.extend(revisions);
         keep_stored_values_at_uncomputed_steps(&mut computed, &stored, &is_known);
 
-        // Assign a revision to counts that have none, so that a later edit can exclude them from
-        // the budget.
-        let revision_series = revision_rule.recorded_labels(&Labels::empty()).map_err(Failure::invalid)?;
+        // Assign a query revision to the SLO counts that have none, so that a later edit of the
+        // queries can exclude them from the error budget.
+        let revision_series =
+            revision_rule.recording_rule_output_labels(&Labels::empty()).map_err(Failure::invalid)?;
         let revisions = computed.entry(revision_series).or_insert_with(|| vec![None; grid.count]);
         for step in (0..grid.count).filter(|step| has_counts[*step] && !has_revision[*step]) {
-            let is_invented = self.guard_values.contains(&sum_at_steps(&stored, EVENTS, &[step]))
-                && sum_at_steps(&stored, ERRORS, &[step]) == 0.0;
+            let is_invented = self.guard_values.contains(&sum_metric_over_steps(&stored, EVENTS, &[step]))
+                && sum_metric_over_steps(&stored, ERRORS, &[step]) == 0.0;
             revisions[step].get_or_insert(if is_invented { NO_REVISION } else { self.revision as f64 });
         }
 
         let tolerance =
             if let Update::Counts { tolerance } = update { tolerance } else { ROUNDING_TOLERANCE };
         let updated = UpdateOutcome { has_inputs, samples: 0, errors_lost_until };
-        Ok((updated, plan_corrections(&computed, &stored, grid, tolerance)))
+        Ok((updated, plan_stored_sample_corrections(&computed, &stored, grid, tolerance)))
     }
 
     /// Returns the recomputed steps at which previously counted samples have since been lost.
@@ -419,38 +432,38 @@ impl History {
         let same_revision_steps: Vec<usize> =
             others.iter().copied().filter(|step| is_same_revision[*step]).collect();
         if matches!(update, Update::OldCounts)
-            && self.is_recount_lower(computed, stored, &same_revision_steps)
+            && self.is_slo_recount_below_recorded(computed, stored, &same_revision_steps)
         {
             lost.extend(same_revision_steps);
         }
 
         // Edited queries may legitimately find fewer errors. Without recorded series counts, that
         // cannot be distinguished from lost samples.
-        let has_series_counts = steps_with_value(series_counts, grid);
+        let has_series_counts = has_value_at_each_step(series_counts, grid);
         others.retain(|step| is_same_revision[*step] || !has_series_counts[*step]);
-        lost.extend(self.steps_with_lost_errors(store, computed, stored, others, grid).await?);
+        lost.extend(self.steps_with_lost_error_samples(store, computed, stored, others, grid).await?);
         Ok(lost)
     }
 
-    /// Returns whether a recount of `steps` finds fewer errors or events than were recorded. Events
-    /// are not compared if guards may have invented some.
-    fn is_recount_lower(&self, computed: &Columns, stored: &Columns, steps: &[usize]) -> bool {
+    /// Returns whether recomputing the SLO at `steps` finds fewer errors or events than were
+    /// recorded. Events are not compared if fallbacks such as `or vector(1)` may have added some.
+    fn is_slo_recount_below_recorded(&self, computed: &Columns, stored: &Columns, steps: &[usize]) -> bool {
         let mut names = self
             .counts
             .iter()
             .map(|(name, _)| name)
             .filter(|name| *name != EVENTS || self.guard_values.is_empty());
         names.any(|name| {
-            is_below_recorded(
-                sum_at_steps(computed, name, steps),
-                sum_at_steps(stored, name, steps),
+            is_recount_below_recorded_value(
+                sum_metric_over_steps(computed, name, steps),
+                sum_metric_over_steps(stored, name, steps),
                 RECOUNT_TOLERANCE,
             )
         })
     }
 
     /// Returns the `steps` at which a recount finds fewer errors while a selector lacks samples.
-    async fn steps_with_lost_errors(
+    async fn steps_with_lost_error_samples(
         &self,
         store: &dyn Store,
         computed: &Columns,
@@ -460,14 +473,14 @@ impl History {
     ) -> Result<Vec<usize>, Failure> {
         let errors = if self.is_ratio { format!("{RATIO}5m") } else { ERRORS.to_owned() };
         steps.retain(|step| {
-            is_below_recorded(
-                sum_at_steps(computed, &errors, &[*step]),
-                sum_at_steps(stored, &errors, &[*step]),
+            is_recount_below_recorded_value(
+                sum_metric_over_steps(computed, &errors, &[*step]),
+                sum_metric_over_steps(stored, &errors, &[*step]),
                 ROUNDING_TOLERANCE,
             )
         });
         if let Some(expr) = self.all_inputs_present_expr.as_ref().filter(|_| !steps.is_empty()) {
-            for series in store.query_in_scope(expr, grid).await? {
+            for series in store.query_range_in_slo_scope(expr, grid).await? {
                 let is_complete = values_at_steps(&series, grid);
                 steps.retain(|step| is_complete[*step].is_none());
             }
@@ -496,10 +509,10 @@ async fn compute_rule_series(
     grid: StepGrid,
 ) -> Result<Columns, Failure> {
     let mut columns = Columns::new();
-    for series in store.query_in_scope(expr, grid).await? {
-        let labels = rule.recorded_labels(&series.labels).map_err(Failure::invalid)?;
-        // Series that differ only in an overwritten label can follow each other in time, so they
-        // are merged.
+    for series in store.query_range_in_slo_scope(expr, grid).await? {
+        let labels = rule.recording_rule_output_labels(&series.labels).map_err(Failure::invalid)?;
+        // Result series that differ only in a label that the rule overwrites can follow each other
+        // in time, so they are merged.
         let merged = columns.entry(labels).or_insert_with(|| vec![None; grid.count]);
         for (existing, value) in merged.iter_mut().zip(values_at_steps(&series, grid)) {
             *existing = existing.or(value);
@@ -511,22 +524,22 @@ async fn compute_rule_series(
 pub(super) fn values_at_steps(series: &Series, grid: StepGrid) -> Vec<Option<f64>> {
     let mut points = series.floats.iter().peekable();
     let value_at =
-        |step| points.next_if(|point| point.timestamp == grid.time_at(step)).map(|point| point.value);
+        |step| points.next_if(|point| point.timestamp == grid.time_at_step(step)).map(|point| point.value);
     (0..grid.count).map(value_at).collect()
 }
 
 /// Returns, for each step, whether any series has a value.
-fn steps_with_value(columns: &Columns, grid: StepGrid) -> Vec<bool> {
+fn has_value_at_each_step(columns: &Columns, grid: StepGrid) -> Vec<bool> {
     (0..grid.count).map(|step| columns.values().any(|values| values[step].is_some())).collect()
 }
 
 /// Returns the sum of all series of the metric `name` over `steps`.
-fn sum_at_steps(columns: &Columns, name: &str, steps: &[usize]) -> f64 {
+fn sum_metric_over_steps(columns: &Columns, name: &str, steps: &[usize]) -> f64 {
     let series = columns.iter().filter(|(labels, _)| labels.metric_name() == name);
     series.flat_map(|(_, values)| steps.iter().filter_map(|step| values[*step])).sum()
 }
 
-fn is_below_recorded(recounted: f64, recorded: f64, tolerance: f64) -> bool {
+fn is_recount_below_recorded_value(recounted: f64, recorded: f64, tolerance: f64) -> bool {
     recorded - recounted > tolerance * recorded.abs()
 }
 
@@ -549,7 +562,7 @@ fn plan_missing_sample_writes(computed: &Columns, has_stored_value: &[bool], gri
     let samples = |values: &[Option<f64>]| -> Vec<Sample> {
         let empty_steps = (0..grid.count).filter(|step| !has_stored_value[*step]);
         empty_steps
-            .filter_map(|step| Some(Sample { timestamp: grid.time_at(step), value: values[step]? }))
+            .filter_map(|step| Some(Sample { timestamp: grid.time_at_step(step), value: values[step]? }))
             .collect()
     };
     let series = computed.iter().map(|(labels, values)| (labels.clone(), samples(values)));
@@ -558,7 +571,7 @@ fn plan_missing_sample_writes(computed: &Columns, has_stored_value: &[bool], gri
 
 /// Returns the first and last step at which two series differ, or `None` if they are equal within
 /// `tolerance`.
-fn differing_steps(
+fn first_and_last_differing_step(
     computed: &[Option<f64>],
     stored: &[Option<f64>],
     tolerance: f64,
@@ -582,7 +595,12 @@ fn differing_steps(
 
 /// Returns the change that turns `stored` into `computed`, which must contain all series of
 /// `stored`.
-fn plan_corrections(computed: &Columns, stored: &Columns, grid: StepGrid, tolerance: f64) -> Change {
+fn plan_stored_sample_corrections(
+    computed: &Columns,
+    stored: &Columns,
+    grid: StepGrid,
+    tolerance: f64,
+) -> Change {
     let no_values = vec![None; grid.count];
     let mut changed = Vec::new();
     let mut first = grid.count;
@@ -591,15 +609,15 @@ fn plan_corrections(computed: &Columns, stored: &Columns, grid: StepGrid, tolera
 
     for (labels, values) in computed {
         let stored_values = stored.get(labels).unwrap_or(&no_values);
-        if let Some((from, to)) = differing_steps(values, stored_values, tolerance) {
+        if let Some((from, to)) = first_and_last_differing_step(values, stored_values, tolerance) {
             changed.push((labels, values));
             (first, last) = (first.min(from), last.max(to));
             replaces |= stored_values[..=to].iter().any(Option::is_some);
         }
     }
 
-    // Rewrite the next step too: its lookback may have seen a replaced sample, or must not see a
-    // new one.
+    // Rewrite the step after the last change too: its lookback may have seen a replaced sample, or
+    // must not see a new one.
     last = (last + 1).min(grid.count - 1);
 
     let samples = |values: &[Option<f64>]| {
@@ -607,20 +625,21 @@ fn plan_corrections(computed: &Columns, stored: &Columns, grid: StepGrid, tolera
         for step in first..=last {
             let may_see_earlier_sample = if step == first { replaces } else { values[step - 1].is_some() };
             let value = values[step].or_else(|| may_see_earlier_sample.then(stale_nan));
-            samples.extend(value.map(|value| Sample { timestamp: grid.time_at(step), value }));
+            samples.extend(value.map(|value| Sample { timestamp: grid.time_at_step(step), value }));
         }
         samples
     };
     Change {
         series: changed.into_iter().map(|(labels, values)| (labels.clone(), samples(values))).collect(),
-        replaced: replaces.then(|| TimeRange::closed(grid.time_at(first), grid.time_at(last))),
+        replaced: replaces
+            .then(|| TimeRange::from_inclusive_bounds(grid.time_at_step(first), grid.time_at_step(last))),
     }
 }
 
 impl Group {
     /// Returns the timestamp of the newest sample of an SLO, up to the evaluation at `eval_time`,
     /// that the budget reads. The budget uses the last sample before each full minute.
-    pub(super) fn last_budget_sample_time(&self, eval_time: i64) -> i64 {
+    pub(super) fn last_error_budget_sample_time(&self, eval_time: i64) -> i64 {
         let time = eval_time - self.query_offset;
         let next_minute = (time.div_euclid(MINUTE) + 1) * MINUTE;
         let next = self.eval_time_at_or_before(next_minute + self.query_offset) - self.query_offset;

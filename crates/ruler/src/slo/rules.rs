@@ -9,7 +9,10 @@ use model::Labels;
 use model::scope::{REGION_LABEL, SOURCE_REGION_LABEL};
 use promql::{Expr, ParseOptions};
 
-use super::counting::{COUNTED_WINDOW, exact_rates_expr, pending_rates_expr, presence_expr, selector_text};
+use super::counting::{
+    COUNTED_WINDOW, build_has_samples_expr, build_not_yet_counted_events_query,
+    build_unextrapolated_rate_query, selector_text,
+};
 use super::expiry::series_count_expr;
 use super::filters::format_label_list;
 use super::indicator::{Indicator, QueryAnalysis, parse_query};
@@ -20,8 +23,8 @@ use crate::{Defaults, Group, GroupSpec, RuleFile, RuleScope, RuleSpec};
 
 pub(super) const ERRORS: &str = "slo:sli_errors:rate5m";
 pub(super) const EVENTS: &str = "slo:sli_events:rate5m";
-/// The metrics for the amounts that past errors and events will still add to the summed 5-minute
-/// rates in the next four minutes.
+/// The metrics for "pending amounts": what errors and events that have already happened will still
+/// add to the sum of the 5-minute rates in the next four minutes.
 pub(super) const PENDING_ERRORS: &str = "slo:sli_errors_pending:rate5m";
 pub(super) const PENDING_EVENTS: &str = "slo:sli_events_pending:rate5m";
 /// The metric whose value identifies the revision of the SLO's queries that produced the samples
@@ -68,7 +71,7 @@ fn ratio_expr(errors: &str, total: &str) -> String {
 impl Slo {
     /// Returns the matchers for the SLO's own series. Those of a global SLO exclude other regions,
     /// which may have a local SLO with the same id.
-    pub(super) fn series_matchers(&self, scope: RuleScope) -> String {
+    pub(super) fn slo_series_matchers(&self, scope: RuleScope) -> String {
         let region = if scope == RuleScope::Local { "" } else { r#", __region__="""# };
         format!("{SLO_ID_LABEL}={:?}{region}", self.id())
     }
@@ -80,9 +83,9 @@ impl Slo {
 
     /// Returns a positive hash of the SLO's queries that fits exactly in a float. The hash is
     /// stored, so it must not depend on how the queries are rewritten.
-    pub(super) fn query_revision(&self, options: &ParseOptions) -> Result<u64, String> {
+    pub(super) fn sli_queries_hash(&self, options: &ParseOptions) -> Result<u64, String> {
         let mut queries = Labels::empty();
-        for (key, template) in self.indicator.queries_by_key() {
+        for (key, template) in self.indicator.queries_with_slo_file_keys() {
             queries = queries.with_label(key, &parse_query(template, "5m", options)?.to_string());
         }
         Ok((queries.hash128() >> 88) as u64 + 1)
@@ -90,23 +93,23 @@ impl Slo {
 
     /// Expands the SLO to its recording and alerting rules, as they would appear in a rule file.
     pub fn to_group_spec(&self, scope: RuleScope, options: &ParseOptions) -> Result<GroupSpec, String> {
-        let (indicator, analysis) = self.indicator.normalize_for_window("5m", options)?;
+        let (indicator, analysis) = self.indicator.normalize_slo_queries_for_window("5m", options)?;
         let mut recorder = Recorder {
             slo: self,
             analysis: &analysis,
             scope,
-            slo_matchers: self.series_matchers(scope),
-            revision: self.query_revision(options)?,
+            slo_matchers: self.slo_series_matchers(scope),
+            revision: self.sli_queries_hash(options)?,
             rules: Vec::new(),
         };
 
-        recorder.add_count_rules(&indicator, options)?;
-        recorder.add_window_ratio_rules(options)?;
-        recorder.add_budget_rules();
-        recorder.add_constant_rules();
-        recorder.add_absence_rules();
-        recorder.add_selector_rules();
-        recorder.add_validity_rules();
+        recorder.add_event_and_error_rate_rules(&indicator, options)?;
+        recorder.add_windowed_error_ratio_rules(options)?;
+        recorder.add_error_budget_rules();
+        recorder.add_slo_metadata_rules();
+        recorder.add_no_data_rules();
+        recorder.add_selector_series_count_rules();
+        recorder.add_invalid_sli_detection_rules();
 
         let alerts = self.alerting_rules(&recorder);
         let mut rules = recorder.rules;
@@ -131,7 +134,7 @@ impl Slo {
         let rules = RuleFile { groups: vec![self.to_group_spec(scope, options)?] };
         let group = Group::from_rule_file(file, &rules, defaults, options)?.swap_remove(0);
         let history = History::new(self, scope, options)?;
-        Ok(Group { slo: Some(Arc::new(history)), ..group }.with_scope(scope))
+        Ok(Group { slo: Some(Arc::new(history)), ..group }.with_region_scope(scope))
     }
 }
 
@@ -147,7 +150,7 @@ pub(super) struct Recorder<'s> {
 }
 
 impl Recorder<'_> {
-    pub(super) fn query_inputs(&self) -> &Inputs {
+    pub(super) fn sli_query_inputs(&self) -> &Inputs {
         &self.analysis.inputs
     }
 
@@ -176,7 +179,7 @@ impl Recorder<'_> {
 
     /// Returns an expression for the SLO's metric `name` that excludes samples from other query
     /// revisions. Such samples are kept in storage, so that an edit can be reverted.
-    fn current_revision_expr(&self, name: &str) -> String {
+    fn metric_of_current_revision_expr(&self, name: &str) -> String {
         format!(
             "({} unless on () {REVISION}{{{}}} != {})",
             self.recorded_metric_expr(name),
@@ -194,7 +197,7 @@ impl Recorder<'_> {
 
     /// Wraps `expr`, which reads the series of the SLO or of the service, in an aggregation that
     /// keeps only the labels that identify an SLO group.
-    fn reduce_to_group_labels(&self, expr: &str) -> String {
+    fn aggregate_to_slo_group_labels(&self, expr: &str) -> String {
         let slo_labels = self.slo_label_list();
         if self.scope == RuleScope::Local {
             return format!("max without ({slo_labels}) ({expr})");
@@ -204,30 +207,32 @@ impl Recorder<'_> {
         format!("max without ({slo_labels}, {REGION_LABEL}) ({renamed})")
     }
 
-    /// Returns an expression that has a value for each label group whose counts the current queries
-    /// have recorded.
-    fn counted_groups_expr(&self) -> String {
+    /// Returns an expression that has a value for each label set of the SLO for which the current
+    /// revision of its queries has recorded samples.
+    fn label_groups_with_data_expr(&self) -> String {
         match self.slo.indicator {
-            Indicator::Events { .. } => self.current_revision_expr(EVENTS),
-            Indicator::Ratio(_) => self.current_revision_expr(&format!("{RATIO}5m")),
+            Indicator::Events { .. } => self.metric_of_current_revision_expr(EVENTS),
+            Indicator::Ratio(_) => self.metric_of_current_revision_expr(&format!("{RATIO}5m")),
         }
     }
 
     /// Returns an expression for the error ratio of a window, from the recorded series. The
     /// subqueries weight each minute equally, however often it was evaluated.
-    fn recorded_ratio_expr(&self, window: &str) -> String {
+    fn error_ratio_from_recorded_series_expr(&self, window: &str) -> String {
         if matches!(self.slo.indicator, Indicator::Ratio(_)) {
-            return format!("avg_over_time({}[{window}:1m])", self.counted_groups_expr());
+            return format!("avg_over_time({}[{window}:1m])", self.label_groups_with_data_expr());
         }
 
-        let at_last_minute = |name| format!("last_over_time({}[1m:1m])", self.current_revision_expr(name));
+        let at_last_minute =
+            |name| format!("last_over_time({}[1m:1m])", self.metric_of_current_revision_expr(name));
         let sum = |name, pending| {
-            let minutes = format!("sum_over_time({}[{window}:1m])", self.current_revision_expr(name));
-            // The backfill records no pending amounts, so in the first minute of evaluations the
-            // current pending amount is used instead of the previous minute's.
+            let minutes =
+                format!("sum_over_time({}[{window}:1m])", self.metric_of_current_revision_expr(name));
+            // The SLO backfill does not record `PENDING_ERRORS` and `PENDING_EVENTS`, so the first
+            // minute of evaluations uses their current value instead of the previous minute's.
             let first = format!(
                 "{} unless on () {}",
-                self.current_revision_expr(pending),
+                self.metric_of_current_revision_expr(pending),
                 at_last_minute(PENDING_EVENTS)
             );
             let pending = format!("{} or {first}", at_last_minute(pending));
@@ -237,24 +242,27 @@ impl Recorder<'_> {
         ratio_expr(&sum(ERRORS, PENDING_ERRORS), &sum(EVENTS, PENDING_EVENTS))
     }
 
-    fn no_data_window(&self) -> i64 {
+    fn no_data_alert_window_ms(&self) -> i64 {
         self.slo.no_data.as_ref().map_or(NO_DATA_WINDOW, |alert| alert.window)
     }
 
-    /// Returns an expression that is 1 for each group that was counted recently but has no samples
-    /// in the range. Returns `None` if groups are never reported as missing.
-    pub(super) fn missing_groups_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
+    /// Returns an expression that is 1 for each label set of the SLO that had data recently but has
+    /// no samples in the range. Returns `None` if label sets are never reported as missing.
+    pub(super) fn missing_label_groups_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
         let timeout = self.slo.no_data.as_ref().map_or(GROUP_TIMEOUT, |alert| alert.group_timeout);
         let reporting =
-            self.query_inputs().reporting_groups_expr(range_ms, offset_ms).filter(|_| timeout > 0)?;
-        let recently = model::time::format_duration(self.no_data_window().saturating_add(timeout));
-        let recent_groups = self.reduce_to_group_labels(&format!(
+            self.sli_query_inputs().groups_with_samples_expr(range_ms, offset_ms).filter(|_| timeout > 0)?;
+        let recently = model::time::format_duration(self.no_data_alert_window_ms().saturating_add(timeout));
+        let recent_groups = self.aggregate_to_slo_group_labels(&format!(
             "present_over_time({}[{recently}:1m])",
-            self.counted_groups_expr()
+            self.label_groups_with_data_expr()
         ));
         // Drop the series without labels: it comes from a fallback such as `or vector(0)` and is
         // not a group.
-        Some(format!("({recent_groups} unless {} unless vector(1))", self.reduce_to_group_labels(&reporting)))
+        Some(format!(
+            "({recent_groups} unless {} unless vector(1))",
+            self.aggregate_to_slo_group_labels(&reporting)
+        ))
     }
 
     /// Returns the lowest error ratio over the SLO period that is still considered valid. It is
@@ -263,18 +271,22 @@ impl Recorder<'_> {
         -RATIO_TOLERANCE * self.slo.error_budget()
     }
 
-    fn add_count_rules(&mut self, indicator: &Indicator<Expr>, options: &ParseOptions) -> Result<(), String> {
+    fn add_event_and_error_rate_rules(
+        &mut self,
+        indicator: &Indicator<Expr>,
+        options: &ParseOptions,
+    ) -> Result<(), String> {
         if let Indicator::Events { errors, total } = indicator {
             for (name, pending, query) in [(EVENTS, PENDING_EVENTS, total), (ERRORS, PENDING_ERRORS, errors)]
             {
                 let rates = [
-                    (name, exact_rates_expr(query, MAX_GAP, options)?),
-                    (pending, pending_rates_expr(query, options)?),
+                    (name, build_unextrapolated_rate_query(query, MAX_GAP, options)?),
+                    (pending, build_not_yet_counted_events_query(query, options)?),
                 ];
                 for (name, rates) in rates {
                     self.add_recording_rule(
                         name,
-                        self.query_inputs().wrap_with_bucket_presence_check(rates, COUNTED_WINDOW),
+                        self.sli_query_inputs().wrap_with_bucket_presence_check(rates, COUNTED_WINDOW),
                         &[],
                     );
                 }
@@ -284,40 +296,41 @@ impl Recorder<'_> {
         Ok(())
     }
 
-    fn add_window_ratio_rules(&mut self, options: &ParseOptions) -> Result<(), String> {
+    fn add_windowed_error_ratio_rules(&mut self, options: &ParseOptions) -> Result<(), String> {
         for window in SHORT_WINDOWS.into_iter().chain(LONG_WINDOWS) {
-            let window_ratio = match self.slo.indicator.normalize_for_window(window, options)?.0 {
+            let window_ratio = match self.slo.indicator.normalize_slo_queries_for_window(window, options)?.0 {
                 Indicator::Events { errors, total } => ratio_expr(&errors.to_string(), &total.to_string()),
                 Indicator::Ratio(ratio) => format!("({ratio}) < Inf"),
             };
 
             let window_ms = model::time::parse_duration(window).map_err(|error| error.to_string())?;
             let mut expr =
-                self.query_inputs().wrap_with_bucket_presence_check(window_ratio.clone(), window_ms);
+                self.sli_query_inputs().wrap_with_bucket_presence_check(window_ratio.clone(), window_ms);
             // If a window starts before the histogram bucket existed, fall back to the ratio of the
             // recorded counts in that window.
-            if window_ms > COUNTED_WINDOW && !self.query_inputs().buckets.is_empty() {
-                let mut recorded_ratio = self.reduce_to_group_labels(&self.recorded_ratio_expr(window));
+            if window_ms > COUNTED_WINDOW && !self.sli_query_inputs().buckets.is_empty() {
+                let mut recorded_ratio =
+                    self.aggregate_to_slo_group_labels(&self.error_ratio_from_recorded_series_expr(window));
                 if self.analysis.is_ratio_filtered {
                     recorded_ratio =
-                        format!("{recorded_ratio} and {}", self.reduce_to_group_labels(&window_ratio));
+                        format!("{recorded_ratio} and {}", self.aggregate_to_slo_group_labels(&window_ratio));
                 }
-                expr = format!("{} or {recorded_ratio}", self.reduce_to_group_labels(&expr));
+                expr = format!("{} or {recorded_ratio}", self.aggregate_to_slo_group_labels(&expr));
             }
             self.add_recording_rule(&format!("{RATIO}{window}"), expr, &[("sloth_window", window)]);
         }
         Ok(())
     }
 
-    fn add_budget_rules(&mut self) {
-        let period = self.slo.period.window_name();
+    fn add_error_budget_rules(&mut self) {
+        let period = self.slo.period.to_duration_string();
         self.add_recording_rule(
             &format!("{RATIO}{period}"),
-            self.recorded_ratio_expr(&period),
+            self.error_ratio_from_recorded_series_expr(&period),
             &[("sloth_window", &period)],
         );
 
-        let data = self.counted_groups_expr();
+        let data = self.label_groups_with_data_expr();
         let hours = self.slo.period.as_millis() / HOUR;
         self.add_recording_rule(
             COVERAGE,
@@ -339,7 +352,7 @@ impl Recorder<'_> {
         self.add_recording_rule("slo:period_error_budget_remaining:ratio", format!("1 - {burn_rate}"), &[]);
     }
 
-    fn add_constant_rules(&mut self) {
+    fn add_slo_metadata_rules(&mut self) {
         let budget = self.slo.error_budget();
         self.add_recording_rule("slo:objective:ratio", format!("vector(1 - {budget})"), &[]);
         self.add_recording_rule("slo:error_budget:ratio", format!("vector({budget})"), &[]);
@@ -358,36 +371,40 @@ impl Recorder<'_> {
         self.add_recording_rule("sloth_slo_info", "vector(1)".into(), &info);
     }
 
-    fn add_absence_rules(&mut self) {
-        // The absence rule reads no recorded series, so it works however long ago the service was
-        // last seen.
-        if let Some(present) = self.query_inputs().presence_expr(self.no_data_window(), 0) {
+    fn add_no_data_rules(&mut self) {
+        // The rule that detects missing data reads no recorded series, so it works however long ago
+        // the service was last seen.
+        if let Some(present) =
+            self.sli_query_inputs().inputs_have_samples_expr(self.no_data_alert_window_ms(), 0)
+        {
             self.add_recording_rule(ABSENT, format!("0 * {present} or vector(1)"), &[]);
         }
-        if let Some(missing) = self.missing_groups_expr(self.no_data_window(), 0) {
+        if let Some(missing) = self.missing_label_groups_expr(self.no_data_alert_window_ms(), 0) {
             self.add_recording_rule(GROUP_ABSENT, missing, &[]);
         }
     }
 
-    fn add_selector_rules(&mut self) {
+    fn add_selector_series_count_rules(&mut self) {
         for (key, selector) in &self.analysis.selectors {
             let text = selector_text(selector);
             let labels = [(QUERY_LABEL, *key), (SELECTOR_LABEL, &text)];
             self.add_recording_rule(SELECTOR_SERIES, series_count_expr(&text, COUNTED_WINDOW), &labels);
-            if let Some(present) = presence_expr(std::slice::from_ref(selector), self.no_data_window(), 0) {
+            if let Some(present) =
+                build_has_samples_expr(std::slice::from_ref(selector), self.no_data_alert_window_ms(), 0)
+            {
                 self.add_recording_rule(SELECTOR_ABSENT, format!("vector(1) unless {present}"), &labels);
             }
         }
     }
 
-    fn add_validity_rules(&mut self) {
+    fn add_invalid_sli_detection_rules(&mut self) {
         let highest = 1.0 + RATIO_TOLERANCE;
         let outside = |window: &str, lowest: f64| {
             let ratio = self.error_ratio_expr(window);
             format!("{ratio} < {lowest} or {ratio} > {highest}")
         };
         let recent = outside("1h", -RATIO_TOLERANCE);
-        let whole_period = outside(&self.slo.period.window_name(), self.min_valid_ratio());
+        let whole_period = outside(&self.slo.period.to_duration_string(), self.min_valid_ratio());
         let impossible = format!("group without (sloth_window) ({recent} or {whole_period})");
         self.add_recording_rule(INVALID, impossible, &[("sloth_problem", "impossible_ratio")]);
 
@@ -403,7 +420,7 @@ impl Recorder<'_> {
         // Do not report an invalid indicator if there is no data at all; the no-data alert covers
         // that case.
         let with_data = format!("unless on () {ABSENT}{{{}}} == 1", self.slo_matchers);
-        if let Some(lacking) = self.query_inputs().groups_lacking_buckets() {
+        if let Some(lacking) = self.sli_query_inputs().groups_lacking_buckets_expr() {
             self.add_recording_rule(
                 INVALID,
                 format!("{lacking} {with_data}"),

@@ -71,7 +71,7 @@ fn corrupted_file_is_rejected_or_expands_to_valid_rules() {
 }
 
 #[test]
-fn each_period_uses_sloth_metric_names_and_burn_rate_thresholds() {
+fn each_slo_period_uses_sloth_metric_names_and_burn_rate_thresholds() {
     for (period, name, limit) in [("7d", "1w", "3.5"), ("4w", "4w", "5.6"), ("30d", "30d", "6")] {
         let rules = expand_to_yaml(&FILE.replace("99.9", &format!("99.9\n  period: {period}"))).unwrap();
         assert!(rules.contains(&format!("record: \"slo:sli_error:ratio_rate{name}\"")), "{rules}");
@@ -123,16 +123,16 @@ fn lint_warns_about_fractional_objective_and_nonzero_fallback() {
 }
 
 #[test]
-fn the_revision_depends_only_on_the_meaning_of_the_queries() {
+fn slo_query_revision_depends_only_on_query_semantics() {
     let revision = |from, to| {
         let options = ParseOptions::default();
         parse_slos(&FILE.replace(from, to), SloPeriod::default(), &options).unwrap()[0]
-            .query_revision(&options)
+            .sli_queries_hash(&options)
             .unwrap()
     };
 
-    // The revision is stored, so a change of this value would exclude all recorded counts from
-    // their budgets.
+    // The revision of an SLO's queries is stored, so a change of this value would exclude all
+    // recorded event counts from their error budgets.
     assert_eq!(revision("99.9", "99"), 423_249_520_154);
     assert_eq!(revision("'500'", " '500' "), revision("99.9", "99"));
     assert_ne!(revision("'500'", "'503'"), revision("99.9", "99"));

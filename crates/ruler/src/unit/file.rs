@@ -6,7 +6,7 @@ use golang::Decoder;
 use golang::yaml::{self, Kind, Node};
 use model::Labels;
 
-use super::first_duplicate;
+use super::first_duplicate_name;
 
 /// A rule unit test file. Durations are in ms.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -109,7 +109,7 @@ pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
     }
 
     let mut errors = decoder.into_errors();
-    if let Some(name) = first_duplicate(&file.order) {
+    if let Some(name) = first_duplicate_name(&file.order) {
         errors.push(format!("group name repeated in evaluation order: {name}"));
     }
     if errors.is_empty() { Ok(file) } else { Err(errors) }
@@ -121,7 +121,7 @@ fn read_float(decoder: &mut Decoder, node: &Node) -> f64 {
         Some(value) => value,
         None if node.kind == Kind::Null => 0.0,
         None => {
-            decoder.record_mismatch(node, "float64");
+            decoder.record_type_mismatch(node, "float64");
             0.0
         }
     }
@@ -170,7 +170,10 @@ fn read_timestamp(decoder: &mut Decoder, node: &Node) -> i64 {
     {
         Some(ms) => ms,
         None => {
-            decoder.record_error(node, format!("cannot parse {} to a valid timestamp", golang::quote(text)));
+            decoder.record_invalid_value(
+                node,
+                format!("cannot parse {} to a valid timestamp", golang::quote(text)),
+            );
             0
         }
     }

@@ -13,7 +13,7 @@ use model::seam::{Clock, QueryBudget, SelectRequest};
 use model::time::format_duration;
 use model::{Histogram, Labels, METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange, is_stale, stale_nan};
 use promql::series::SeriesValue;
-use promql::{ParseOptions, parse_metric, parse_series};
+use promql::{ParseOptions, parse_metric, parse_series_description};
 
 pub use file::{AlertTest, ExpectedSample, ExprTest, TestFile, TestGroup, parse};
 pub use text::histogram_literal;
@@ -89,7 +89,7 @@ pub fn run_tests(
                 Group::from_rule_file(&file, &rules, defaults, options).map_err(|e| vec![e])
             }) {
                 Ok(loaded) if *scope == RuleScope::Local => groups.extend(loaded),
-                Ok(loaded) => groups.extend(loaded.into_iter().map(Group::into_global_for_unit_tests)),
+                Ok(loaded) => groups.extend(loaded.into_iter().map(Group::into_global_group_for_unit_tests)),
                 Err(load_errors) => {
                     results.push((name, load_errors));
                     return results;
@@ -184,11 +184,12 @@ impl<'a> TestRunner<'a> {
 
         for (series, values) in &group.series {
             let text = format!("{series} {values}");
-            let parsed = parse_series(&text, options).map_err(|error| format!("{text}: {error}"))?;
+            let parsed =
+                parse_series_description(&text, options).map_err(|error| format!("{text}: {error}"))?;
             let mut combine =
                 |a: &Histogram, b: &Histogram, subtract: bool| engine.combine_histograms(a, b, subtract);
             for (index, value) in parsed
-                .expand_first_values(needed_samples, &mut combine)
+                .expand_series_notation_with_limit(needed_samples, &mut combine)
                 .map_err(|error| format!("{series}: {error}"))?
                 .into_iter()
                 .enumerate()
@@ -233,7 +234,7 @@ impl<'a> TestRunner<'a> {
         let request = SelectRequest {
             tenant: TenantId::anonymous(),
             matchers: Matcher::new(METRIC_NAME, MatchOp::NotEqual, "").into_iter().collect(),
-            range: TimeRange::closed(self.group.start, self.group.start + end * 1000),
+            range: TimeRange::from_inclusive_bounds(self.group.start, self.group.start + end * 1000),
             budget: QueryBudget::unlimited(),
         };
         let data = text::format_series(&self.data, &request).unwrap_or_else(|failure| failure.to_string());
@@ -248,8 +249,8 @@ impl<'a> TestRunner<'a> {
             }
             SampleValue::Histogram(histogram) => {
                 // Set the counter reset hint as storage would.
-                let reset_hint =
-                    histogram.reset_hint_after(self.last_histograms.get(labels).map(|newest| &**newest));
+                let reset_hint = histogram
+                    .derive_counter_reset_hint(self.last_histograms.get(labels).map(|newest| &**newest));
                 let histogram = Arc::new(Histogram { reset_hint, ..(**histogram).clone() });
                 self.last_histograms.insert(labels.clone(), Arc::clone(&histogram));
                 self.data.push_histogram(labels, timestamp, histogram);
@@ -453,7 +454,7 @@ impl<'a> TestRunner<'a> {
             return Ok(Sample { labels, value: SampleValue::Float(sample.value) });
         }
 
-        let parsed = parse_series(&format!("{{}} {}", sample.histogram), self.options)
+        let parsed = parse_series_description(&format!("{{}} {}", sample.histogram), self.options)
             .map_err(|e| with_labels(e.to_string()))?;
         match parsed.items.as_slice() {
             [item] if item.count == 1 => match &item.first {
@@ -486,7 +487,7 @@ fn values_equal(a: &SampleValue, b: &SampleValue, fuzzy: bool) -> bool {
 }
 
 /// Returns the first name that occurs twice in `names`.
-pub(crate) fn first_duplicate(names: &[String]) -> Option<&String> {
+pub(crate) fn first_duplicate_name(names: &[String]) -> Option<&String> {
     let mut seen = BTreeSet::new();
     names.iter().find(|name| !seen.insert(*name))
 }

@@ -21,8 +21,8 @@ impl Engine for Promql {
             subquery_step_ms: interval,
             ..EvalContext::for_instant_query(TenantId::anonymous(), time, QueryBudget::unlimited())
         };
-        let result =
-            evaluate(&tree, StepGrid::instant(time), data, &ctx).map_err(|error| error.to_string())?;
+        let result = evaluate(&tree, StepGrid::for_instant_query(time), data, &ctx)
+            .map_err(|error| error.to_string())?;
 
         match result.value {
             Value::Scalar(point) => {
@@ -40,7 +40,7 @@ impl Engine for Promql {
     }
 
     fn combine_histograms(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
-        histograms::add_or_subtract(a, b, subtract).map_err(|error| error.to_string())
+        histograms::add_or_subtract_histograms(a, b, subtract).map_err(|error| error.to_string())
     }
 }
 

@@ -38,7 +38,7 @@ pub fn histogram_literal(h: &Histogram) -> String {
     for (prefix, spans, buckets) in
         [("", &h.positive_spans, &h.positive_buckets), ("n_", &h.negative_spans, &h.negative_buckets)]
     {
-        let (offset, buckets) = merge_spans(spans, buckets);
+        let (offset, buckets) = merge_histogram_bucket_spans(spans, buckets);
         if !buckets.is_empty() {
             if offset != 0 {
                 parts.push(format!("{prefix}offset:{offset}"));
@@ -51,7 +51,7 @@ pub fn histogram_literal(h: &Histogram) -> String {
 
 /// Merges the bucket spans of a native histogram into one span, without leading or trailing empty
 /// buckets. Returns that span's offset and buckets.
-fn merge_spans(spans: &[Span], buckets: &[f64]) -> (i64, Vec<f64>) {
+fn merge_histogram_bucket_spans(spans: &[Span], buckets: &[f64]) -> (i64, Vec<f64>) {
     let mut non_empty: Vec<(i64, f64)> = Vec::new();
     let mut index = 0i64;
     let mut values = buckets.iter();

@@ -42,12 +42,12 @@ impl Fixture {
             target: &self.target,
             type_and_unit_labels: self.type_and_unit_labels,
         };
-        let (out, result) = append_scrape(&input, &self.job, &mut self.cache);
+        let (out, result) = parse_scrape_into_samples(&input, &self.job, &mut self.cache);
 
         let mut lines = Vec::new();
         for series in &out.series {
             let region = &self.cache.label_bytes()[series.labels.start as usize..series.labels.end as usize];
-            let labels = Labels::from_canonical(region).unwrap();
+            let labels = Labels::from_canonical_bytes(region).unwrap();
             let pairs: Vec<String> = labels
                 .iter()
                 .filter(|l| *l != ("job", "j") && *l != ("instance", "i"))
@@ -125,7 +125,7 @@ fn honoured_empty_label_suppresses_target_label() {
     let labels = |honor: bool| {
         let mut fixture = Fixture::new(|job| job.honor_labels = honor);
         assert_eq!(fixture.scrape_and_format(body)[0], "__name__=m,x=1 1");
-        let labels = Labels::from_canonical(fixture.cache.label_bytes()).unwrap();
+        let labels = Labels::from_canonical_bytes(fixture.cache.label_bytes()).unwrap();
         (labels.get("job").map(str::to_owned), labels.get("instance").map(str::to_owned))
     };
     assert_eq!(labels(true), (None, Some("i".into())));
@@ -326,7 +326,7 @@ fn protobuf_histograms_follow_native_histogram_settings_and_limits() {
         type_and_unit_labels: false,
     };
 
-    let (out, result) = append_scrape(&input, &fixture.job, &mut fixture.cache);
+    let (out, result) = parse_scrape_into_samples(&input, &fixture.job, &mut fixture.cache);
     result.unwrap();
     assert_eq!((out.histograms.len(), out.duplicates, out.starts.len()), (1, 1, 0));
     assert_eq!(fixture.cache.take_unsent_metadata()[0].kind, MetricKind::Histogram);
@@ -350,7 +350,7 @@ fn each_sample_gets_its_start_timestamp() {
         type_and_unit_labels: false,
     };
 
-    let (out, result) = append_scrape(&input, &fixture.job, &mut fixture.cache);
+    let (out, result) = parse_scrape_into_samples(&input, &fixture.job, &mut fixture.cache);
     result.unwrap();
     assert_eq!(out.starts, [5000; 3]);
 }

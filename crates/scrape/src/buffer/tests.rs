@@ -60,14 +60,14 @@ impl Fixture {
         deliver_scrape(&self.manager.shared_for_tests(), target, batch, Duration::from_secs(1)).await
     }
 
-    async fn recover_storage(&self) {
+    async fn end_mock_storage_outage(&self) {
         self.storage.is_down.store(false, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert_eq!(self.manager.shared_for_tests().metrics.buffer_bytes.get(), 0);
     }
 
     fn dropped_count(&self, reason: DropReason) -> u64 {
-        self.manager.shared_for_tests().metrics.dropped_counter(reason).get()
+        self.manager.shared_for_tests().metrics.dropped_scrapes_counter(reason).get()
     }
 }
 
@@ -80,7 +80,7 @@ fn scrape_timestamps(batches: &[WriteBatch], target: u64) -> Vec<i64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn buffered_scrapes_are_forwarded_at_once_and_stored_later_in_order() {
+async fn buffered_scrapes_are_forwarded_immediately_and_stored_later_in_order() {
     let fixture = Fixture::new(1 << 20, true);
     for timestamp in 0..30 {
         for target in [1, 2] {
@@ -100,7 +100,7 @@ async fn buffered_scrapes_are_forwarded_at_once_and_stored_later_in_order() {
             && fixture.manager.shared_for_tests().metrics.write_failures.get() > 0
     );
 
-    fixture.recover_storage().await;
+    fixture.end_mock_storage_outage().await;
     let stored = fixture.storage.stored.take_batches();
     assert_eq!((scrape_timestamps(&stored, 1), scrape_timestamps(&stored, 2)), (expected.clone(), expected));
     assert!(fixture.forwarded.take_batches().is_empty(), "nothing is forwarded twice");
@@ -117,7 +117,7 @@ async fn overflow_is_counted_and_end_marker_is_kept() {
     fixture.deliver_test_scrape(1, 50, 0).await;
     assert_eq!(fixture.forwarded.take_batches().len(), 51);
 
-    fixture.recover_storage().await;
+    fixture.end_mock_storage_outage().await;
     let dropped = fixture.dropped_count(DropReason::BufferFull) as i64;
     assert!((1..49).contains(&dropped), "{dropped}");
     assert_eq!(

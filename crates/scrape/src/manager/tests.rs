@@ -42,12 +42,12 @@ impl Fixture {
         Self { manager, batches }
     }
 
-    async fn apply_jobs(&self, jobs: Vec<JobConfig>) -> Result<(), String> {
+    async fn apply_scrape_job_configs(&self, jobs: Vec<JobConfig>) -> Result<(), String> {
         self.manager.apply_config(Config { jobs }).await.map_err(|e| e.to_string())
     }
 
     /// Waits for the next batch that matches `predicate`.
-    async fn wait_for_batch(&mut self, predicate: impl Fn(&WriteBatch) -> bool) -> WriteBatch {
+    async fn wait_for_scraped_batch(&mut self, predicate: impl Fn(&WriteBatch) -> bool) -> WriteBatch {
         let search = async {
             loop {
                 let batch = self.batches.recv().await.expect("the scraper runs");
@@ -66,7 +66,11 @@ fn has_sample(batch: &WriteBatch, name: &str, value: f64) -> bool {
         .any(|(labels, _, v)| labels.metric_name() == name && *v == value)
 }
 
-fn static_job(name: &str, targets: &[String], configure: impl FnOnce(&mut JobConfig)) -> JobConfig {
+fn scrape_job_with_static_targets(
+    name: &str,
+    targets: &[String],
+    configure: impl FnOnce(&mut JobConfig),
+) -> JobConfig {
     let mut job = JobConfig::new(name);
     (job.interval, job.timeout) = (Duration::from_millis(40), Duration::from_millis(40));
     let group = TargetGroup { targets: targets.to_vec(), ..TargetGroup::default() };
@@ -75,7 +79,7 @@ fn static_job(name: &str, targets: &[String], configure: impl FnOnce(&mut JobCon
     job
 }
 
-fn drop_rule(source: &str, regex: &str) -> Rule {
+fn relabel_rule_with_drop_action(source: &str, regex: &str) -> Rule {
     let config = RelabelConfig {
         source_labels: vec![source.into()],
         regex: regex.into(),
@@ -90,14 +94,14 @@ async fn timed_targets_are_scraped_and_listed_with_their_status() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let targets = [server.host_and_port(), "dropped:1".into(), "dropped:2".into()];
-    let jobs = vec![static_job("j", &targets, |job| {
-        job.relabel = vec![drop_rule("__address__", "dropped.*")];
+    let jobs = vec![scrape_job_with_static_targets("j", &targets, |job| {
+        job.relabel = vec![relabel_rule_with_drop_action("__address__", "dropped.*")];
         job.keep_dropped_targets = 1;
     })];
-    fixture.apply_jobs(jobs.clone()).await.unwrap();
+    fixture.apply_scrape_job_configs(jobs.clone()).await.unwrap();
 
-    let first = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await;
-    let second = fixture.wait_for_batch(|b| has_sample(b, "scrape_series_added", 0.0)).await;
+    let first = fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 1.0)).await;
+    let second = fixture.wait_for_scraped_batch(|b| has_sample(b, "scrape_series_added", 0.0)).await;
     assert_eq!(first.scrape.unwrap().target, second.scrape.unwrap().target);
     assert!(second.scrape.unwrap().timestamp > first.scrape.unwrap().timestamp);
 
@@ -111,12 +115,12 @@ async fn timed_targets_are_scraped_and_listed_with_their_status() {
     assert_eq!(fixture.manager.scrape_pools(), ["j"]);
 
     // Applying the same configuration again keeps the scrape cache, so no series counts as added.
-    fixture.apply_jobs(jobs).await.unwrap();
-    let next = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await;
+    fixture.apply_scrape_job_configs(jobs).await.unwrap();
+    let next = fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 1.0)).await;
     assert!(has_sample(&next, "scrape_series_added", 0.0));
 
     fixture.manager.shutdown().await;
-    assert!(fixture.apply_jobs(Vec::new()).await.is_err());
+    assert!(fixture.apply_scrape_job_configs(Vec::new()).await.is_err());
     while fixture.batches.try_recv().is_ok_and(|batch| !batch.series.is_empty()) {}
     assert!(fixture.batches.try_recv().is_err(), "nothing is written at shutdown");
 }
@@ -125,19 +129,27 @@ async fn timed_targets_are_scraped_and_listed_with_their_status() {
 async fn a_reload_is_all_or_nothing() {
     let server = Server::start(|_| text_response("a 1\nb 2\n")).await;
     let mut fixture = Fixture::new();
-    fixture.apply_jobs(vec![static_job("j", &[server.host_and_port()], |_| ())]).await.unwrap();
-    let target_id = fixture.wait_for_batch(|b| has_sample(b, "a", 1.0)).await.scrape.unwrap().target;
+    fixture
+        .apply_scrape_job_configs(vec![scrape_job_with_static_targets(
+            "j",
+            &[server.host_and_port()],
+            |_| (),
+        )])
+        .await
+        .unwrap();
+    let target_id = fixture.wait_for_scraped_batch(|b| has_sample(b, "a", 1.0)).await.scrape.unwrap().target;
 
-    let changed = static_job("j", &[server.host_and_port()], |job| {
-        job.metric_relabel = vec![drop_rule("__name__", "a")]
+    let changed = scrape_job_with_static_targets("j", &[server.host_and_port()], |job| {
+        job.metric_relabel = vec![relabel_rule_with_drop_action("__name__", "a")]
     });
-    let duplicate_error = fixture.apply_jobs(vec![changed.clone(), changed.clone()]).await.unwrap_err();
+    let duplicate_error =
+        fixture.apply_scrape_job_configs(vec![changed.clone(), changed.clone()]).await.unwrap_err();
     assert!(duplicate_error.contains("found multiple scrape configs"), "{duplicate_error}");
     while fixture.batches.try_recv().is_ok() {}
-    fixture.wait_for_batch(|b| has_sample(b, "a", 1.0)).await;
+    fixture.wait_for_scraped_batch(|b| has_sample(b, "a", 1.0)).await;
 
-    fixture.apply_jobs(vec![changed]).await.unwrap();
-    let after = fixture.wait_for_batch(|b| has_sample(b, "b", 2.0) && !has_sample(b, "a", 1.0)).await;
+    fixture.apply_scrape_job_configs(vec![changed]).await.unwrap();
+    let after = fixture.wait_for_scraped_batch(|b| has_sample(b, "b", 2.0) && !has_sample(b, "a", 1.0)).await;
     assert_eq!(after.scrape.unwrap().target, target_id, "the target is the same one");
     fixture.manager.shutdown().await;
 }
@@ -147,11 +159,18 @@ async fn job_with_bad_tls_config_does_not_affect_other_jobs() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let ca = tempfile::tempdir().unwrap().path().join("ca.pem");
-    let broken =
-        static_job("broken", &[server.host_and_port()], |job| job.http.tls.ca = Some(Pem::File(ca.clone())));
-    fixture.apply_jobs(vec![static_job("good", &[server.host_and_port()], |_| ()), broken]).await.unwrap();
-    fixture.wait_for_batch(|b| has_sample(b, "a", 1.0)).await;
-    fixture.wait_for_batch(|b| has_sample(b, "up", 0.0)).await;
+    let broken = scrape_job_with_static_targets("broken", &[server.host_and_port()], |job| {
+        job.http.tls.ca = Some(Pem::File(ca.clone()))
+    });
+    fixture
+        .apply_scrape_job_configs(vec![
+            scrape_job_with_static_targets("good", &[server.host_and_port()], |_| ()),
+            broken,
+        ])
+        .await
+        .unwrap();
+    fixture.wait_for_scraped_batch(|b| has_sample(b, "a", 1.0)).await;
+    fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 0.0)).await;
     let active = fixture.manager.active_targets();
     assert_eq!((active[0].scrape_pool.as_str(), active[0].health), ("broken", "down"));
     assert!(active[0].last_error.starts_with("unable to read CA cert file"), "{}", active[0].last_error);
@@ -162,20 +181,23 @@ async fn job_with_bad_tls_config_does_not_affect_other_jobs() {
 async fn removed_target_is_marked_stale_but_reconfigured_target_is_not() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut fixture = Fixture::new();
-    let jobs_with = |targets: &[String]| vec![static_job("j", targets, |_| ())];
-    fixture.apply_jobs(jobs_with(&[server.host_and_port()])).await.unwrap();
-    let id = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await.scrape.unwrap().target;
+    let jobs_with = |targets: &[String]| vec![scrape_job_with_static_targets("j", targets, |_| ())];
+    fixture.apply_scrape_job_configs(jobs_with(&[server.host_and_port()])).await.unwrap();
+    let id = fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 1.0)).await.scrape.unwrap().target;
 
-    // A new interval starts a new loop for the same target, which must not be marked as ended.
-    let slower = static_job("j", &[server.host_and_port()], |job| job.interval = Duration::from_millis(60));
-    fixture.apply_jobs(vec![slower]).await.unwrap();
+    // A new scrape interval starts a new scrape loop for the same target, whose series must not be
+    // marked stale.
+    let slower = scrape_job_with_static_targets("j", &[server.host_and_port()], |job| {
+        job.interval = Duration::from_millis(60)
+    });
+    fixture.apply_scrape_job_configs(vec![slower]).await.unwrap();
     for _ in 0..6 {
-        let batch = fixture.wait_for_batch(|_| true).await;
+        let batch = fixture.wait_for_scraped_batch(|_| true).await;
         assert!(!batch.series.is_empty(), "no end marker is written");
     }
 
-    fixture.apply_jobs(jobs_with(&[])).await.unwrap();
-    let ended = fixture.wait_for_batch(|b| b.series.is_empty()).await;
+    fixture.apply_scrape_job_configs(jobs_with(&[])).await.unwrap();
+    let ended = fixture.wait_for_scraped_batch(|b| b.series.is_empty()).await;
     assert_eq!(ended.scrape.unwrap().target, id);
     assert!(fixture.manager.active_targets().is_empty());
     fixture.manager.shutdown().await;
@@ -186,8 +208,13 @@ async fn too_many_targets_fail_all_scrapes_of_the_job() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut fixture = Fixture::new();
     let targets = [server.host_and_port(), format!("localhost:{}", server.address.port())];
-    fixture.apply_jobs(vec![static_job("j", &targets, |job| job.target_limit = 1)]).await.unwrap();
-    fixture.wait_for_batch(|b| has_sample(b, "up", 0.0) && !has_sample(b, "a", 1.0)).await;
+    fixture
+        .apply_scrape_job_configs(vec![scrape_job_with_static_targets("j", &targets, |job| {
+            job.target_limit = 1
+        })])
+        .await
+        .unwrap();
+    fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 0.0) && !has_sample(b, "a", 1.0)).await;
     let active = fixture.manager.active_targets();
     let down = active.iter().find(|t| t.health == "down").unwrap();
     assert_eq!(down.last_error, "target_limit exceeded (number of targets: 2, limit: 1)");
@@ -212,7 +239,7 @@ async fn targets_are_discovered_over_http() {
 
     let mut fixture = Fixture::new();
     let url = discovery.url("/targets").replacen("http://", "http://u:p@", 1);
-    let jobs = vec![static_job("j", &[], |job| {
+    let jobs = vec![scrape_job_with_static_targets("j", &[], |job| {
         job.discovery = vec![Discovery::Http {
             url: Secret::new(url),
             refresh: Duration::from_millis(150),
@@ -220,8 +247,8 @@ async fn targets_are_discovered_over_http() {
         }];
     })];
 
-    fixture.apply_jobs(jobs).await.unwrap();
-    let batch = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await;
+    fixture.apply_scrape_job_configs(jobs).await.unwrap();
+    let batch = fixture.wait_for_scraped_batch(|b| has_sample(b, "up", 1.0)).await;
     assert!(RecordingSink::float_samples(&batch).iter().all(|(labels, ..)| labels.get("from") == Some("sd")));
     let discovered_labels = fixture.manager.active_targets().remove(0).discovered_labels;
     assert_eq!(
@@ -229,7 +256,7 @@ async fn targets_are_discovered_over_http() {
         Some(format!("http://u:xxxxx@{}/targets", discovery.host_and_port()).as_str())
     );
 
-    fixture.wait_for_batch(|b| b.series.is_empty()).await;
+    fixture.wait_for_scraped_batch(|b| b.series.is_empty()).await;
     let request = discovery.take_requests().remove(0);
     assert_eq!(request.header("authorization"), "Basic dTpw");
     assert_eq!(request.header("x-prometheus-refresh-interval-seconds"), "0.15");
@@ -247,8 +274,8 @@ fn global_url_replaces_loopback_with_external_host() {
         ("http://127.0.0.1:9100/metrics", "http://mon.org:9100/metrics"),
         ("http://a:9100/metrics", "http://a:9100/metrics"),
     ] {
-        assert_eq!(options.global_url(url), want);
+        assert_eq!(options.externally_reachable_url(url), want);
     }
-    assert_eq!(Options::default().global_url("http://localhost:1/"), "http://localhost:1/");
+    assert_eq!(Options::default().externally_reachable_url("http://localhost:1/"), "http://localhost:1/");
     assert_eq!(Options::seed_from_node_name("n1"), Options::seed_from_node_name("n1"));
 }

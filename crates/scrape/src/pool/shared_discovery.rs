@@ -92,7 +92,7 @@ impl Pool {
                     }
                     DiscoveryNode::Pending | DiscoveryNode::Local => {
                         self.start_local_discovery().await;
-                        self.backfill_targets(&*store).await;
+                        self.fetch_initial_targets_from_peers(&*store).await;
                         tokio::time::sleep(UNAVAILABLE_POLL_INTERVAL).await;
                     }
                 }
@@ -111,8 +111,8 @@ impl Pool {
 
     /// Returns the nodes that have the job, in order of preference for running discovery, or `None`
     /// while the order is not settled.
-    fn discovery_order(&self, store: &dyn CoordinationStore) -> Option<Vec<NodeId>> {
-        let assigner = store.assigner_node()?;
+    fn discovery_nodes_by_preference(&self, store: &dyn CoordinationStore) -> Option<Vec<NodeId>> {
+        let assigner = store.target_assigner_node()?;
         let local_node = store.node_id();
         let owned_buckets = self.shared.share.owned_buckets();
         let job_nodes = owned_buckets.nodes_with_job(self.id);
@@ -132,12 +132,12 @@ impl Pool {
     /// Queries the nodes that are preferred over this one for running discovery, until one of them
     /// supplies the targets.
     async fn select_discovery_node(&self, store: &dyn CoordinationStore) -> DiscoveryNode {
-        let Some(order) = self.discovery_order(store) else { return DiscoveryNode::Pending };
+        let Some(order) = self.discovery_nodes_by_preference(store) else { return DiscoveryNode::Pending };
         let mut is_settled = true;
         for node in order.into_iter().take_while(|node| *node != store.node_id()) {
-            match self.sync_from_peer(store, node).await {
+            match self.sync_targets_from_peer(store, node).await {
                 Some(true) => {
-                    self.delegate_discovery(node);
+                    self.delegate_discovery_to_node(node);
                     return DiscoveryNode::Peer(node);
                 }
                 Some(false) => {}
@@ -147,12 +147,15 @@ impl Pool {
         if is_settled { DiscoveryNode::Local } else { DiscoveryNode::Pending }
     }
 
-    /// Fetches the full target list from a less preferred node if this node has started discovery
-    /// without that list, so that no target has to wait for the discovery services.
-    async fn backfill_targets(&self, store: &dyn CoordinationStore) {
-        let order = self.discovery_order(store).unwrap_or_default();
+    /// If this node has started service discovery without the full target list, fetches the list
+    /// from a node later in the order of preference, so that no target has to wait for the
+    /// discovery services.
+    async fn fetch_initial_targets_from_peers(&self, store: &dyn CoordinationStore) {
+        let order = self.discovery_nodes_by_preference(store).unwrap_or_default();
         for node in order.into_iter().skip_while(|node| *node != store.node_id()).skip(1) {
-            if self.state.lock().has_all_targets || self.sync_from_peer(store, node).await == Some(true) {
+            if self.state.lock().has_all_targets
+                || self.sync_targets_from_peer(store, node).await == Some(true)
+            {
                 return;
             }
         }
@@ -165,7 +168,7 @@ impl Pool {
         node: NodeId,
         max_wait: Duration,
     ) -> TargetsRequest {
-        let order = self.discovery_order(store).unwrap_or_default();
+        let order = self.discovery_nodes_by_preference(store).unwrap_or_default();
         let is_next = order.iter().skip_while(|other| **other != node).nth(1) == Some(&store.node_id());
         let state = self.state.lock();
         let owned_buckets = self.shared.share.owned_buckets();
@@ -177,11 +180,11 @@ impl Pool {
 
         TargetsRequest {
             job: self.id,
-            fingerprint: self.fingerprint(),
+            fingerprint: self.job_config_fingerprint(),
             buckets: (!is_next && state.discovery_fingerprint.is_none()).then(local_buckets),
             checksum: targets_checksum(
                 state.received.keys().copied(),
-                &self.pool_shared.forced_error().unwrap_or_default(),
+                &self.pool_shared.job_wide_scrape_error().unwrap_or_default(),
             ),
             known_hashes: None,
             max_wait_ms: max_wait.as_millis() as u64,
@@ -190,7 +193,7 @@ impl Pool {
 
     /// Updates this node's targets from `node`. Returns `Some(false)` if that node cannot supply
     /// them, and `None` if it may be able to soon.
-    async fn sync_from_peer(&self, store: &dyn CoordinationStore, node: NodeId) -> Option<bool> {
+    async fn sync_targets_from_peer(&self, store: &dyn CoordinationStore, node: NodeId) -> Option<bool> {
         {
             let mut state = self.state.lock();
             if state.discovery_fingerprint.is_some() {
@@ -276,12 +279,12 @@ impl Pool {
     /// Starts discovery on this node, unless it is already running with the current configuration.
     async fn start_local_discovery(self: &Arc<Self>) {
         let job = self.job_config();
-        if self.state.lock().discovery_fingerprint == Some(self.fingerprint()) {
+        if self.state.lock().discovery_fingerprint == Some(self.job_config_fingerprint()) {
             return;
         }
 
         tracing::info!(job = %job.job_name, "this node discovers the targets of the job");
-        // Building the sources reads files, so it runs on a blocking thread.
+        // Creating the service discovery providers reads files, so it runs on a blocking thread.
         let context = self.shared.discovery.clone();
         let runtime = tokio::runtime::Handle::current();
         let sources = tokio::task::spawn_blocking(move || {
@@ -296,7 +299,7 @@ impl Pool {
     }
 
     /// Stops local discovery, and records that `discovery_node` runs it instead.
-    fn delegate_discovery(&self, discovery_node: NodeId) {
+    fn delegate_discovery_to_node(&self, discovery_node: NodeId) {
         let mut state = self.state.lock();
         if state.discovery_fingerprint.take().is_some() {
             tracing::info!(job = %self.pool_shared.name, finder = %discovery_node, "another node discovers the targets of the job");
@@ -309,7 +312,8 @@ impl Pool {
         state.discovered.values_mut().for_each(|entry| entry.is_from_peer = true);
     }
 
-    /// Applies target changes from a peer. `has_all_targets` is true if they cover all buckets.
+    /// Applies scrape target changes from a peer. `has_all_targets` is true if they cover all of
+    /// the job's targets, not only some hash buckets.
     fn apply_target_changes(&self, changes: TargetChanges, has_all_targets: bool) {
         let TargetChanges { forced_error, obsolete_hashes, node_local, added, removed } = changes;
         let job = self.job_config();
@@ -319,8 +323,10 @@ impl Pool {
 
         // Hand over the targets that other nodes own by now, so that their series are not marked
         // stale.
-        self.reconcile_ownership(state);
-        self.pool_shared.forced_error.store((!forced_error.is_empty()).then(|| Arc::new(forced_error)));
+        self.reconcile_scrape_target_ownership(state);
+        self.pool_shared
+            .job_wide_scrape_error
+            .store((!forced_error.is_empty()).then(|| Arc::new(forced_error)));
 
         for discovered in node_local {
             let hash = node_local_target_hash(&discovered);
@@ -338,7 +344,7 @@ impl Pool {
 
         // Start new targets before removing old ones, so that the series of a changed target are
         // not marked stale.
-        self.reconcile_ownership(state);
+        self.reconcile_scrape_target_ownership(state);
         let obsolete: HashMap<u64, Option<u64>> =
             obsolete_hashes.into_iter().filter_map(|hash| state.received.remove_entry(&hash)).collect();
         state.removed.retain(|target| !obsolete.contains_key(&target.hash));
@@ -352,12 +358,12 @@ impl Pool {
         self.retain_targets(state, |key, entry| !is_obsolete(key, entry.hash));
 
         for target in removed {
-            let Some(bucket) = self.target_bucket(&target) else { continue };
+            let Some(bucket) = self.sharding_bucket_of_target(&target) else { continue };
             let removed_target = RemovedTarget::new(&target, bucket, now);
             state.received.insert(removed_target.hash, None);
             state.removed.push(removed_target);
             if !ended_keys.contains(&target.key) {
-                self.schedule_end_marker(&target, Some(bucket));
+                self.schedule_target_staleness_markers(&target, Some(bucket));
             }
         }
 

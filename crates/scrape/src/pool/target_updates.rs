@@ -18,8 +18,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::{Pool, State};
 use crate::target::Target;
 
-/// How long a removed target is still reported to peers, in addition to three of its scrape
-/// intervals. The node that owns its bucket by then marks its series stale.
+/// How long a removed scrape target is still reported to peers, in addition to three of its scrape
+/// intervals. The node that is responsible for scraping the target by then marks its series stale.
 const REMOVED_TARGET_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Once a discovery source has been failing for this long, peers stop relying on this node.
 const SOURCE_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,8 +31,9 @@ pub(crate) struct TargetsRequest {
     pub(crate) job: u64,
     /// The fingerprint of the requester's job configuration.
     pub(crate) fingerprint: u64,
-    /// The buckets that the requester owns. `None` requests all targets, so that it can take over
-    /// if the discovery node is lost.
+    /// The buckets (hash groups of scrape targets) that the requesting node scrapes. `None`
+    /// requests all targets, so that the requester can take over if the node that runs service
+    /// discovery is lost.
     pub(crate) buckets: Option<Vec<u16>>,
     /// The checksum of the requester's targets.
     pub(crate) checksum: u64,
@@ -63,7 +64,7 @@ pub(crate) enum TargetsResponse {
     /// The responding node has no job with the same configuration, or cannot discover the job's
     /// targets.
     Unavailable,
-    /// The node does not have all targets yet.
+    /// The responding node has not discovered all scrape targets of the job yet.
     NotReady,
     /// The requester's targets are up to date: their checksum matches the responder's.
     Unchanged,
@@ -84,7 +85,7 @@ pub(crate) struct TargetChanges {
     /// The discovered labels (before relabelling) of new loopback targets. Each node builds these
     /// targets from the labels itself.
     pub(crate) node_local: Vec<Labels>,
-    /// The new or changed targets.
+    /// The new or changed scrape targets.
     pub(crate) added: Vec<Arc<Target>>,
     /// The targets that recently disappeared from discovery.
     pub(crate) removed: Vec<Arc<Target>>,
@@ -207,7 +208,7 @@ impl Pool {
     /// Compares the requester's targets with this node's, and builds the response.
     pub(super) fn build_targets_response(&self, request: &TargetsRequest) -> TargetsResponse {
         let state = self.state.lock();
-        if request.fingerprint != self.fingerprint()
+        if request.fingerprint != self.job_config_fingerprint()
             || state.source_health.iter().any(|health| health.has_been_failing_for(SOURCE_FAILURE_TIMEOUT))
         {
             return TargetsResponse::Unavailable;
@@ -232,7 +233,7 @@ impl Pool {
         let removed = || removed.iter().filter(|target| is_requested[usize::from(target.bucket)]);
         let hashes =
             || discovered().map(|discovered| discovered.hash).chain(removed().map(|target| target.hash));
-        let forced_error = self.pool_shared.forced_error().unwrap_or_default();
+        let forced_error = self.pool_shared.job_wide_scrape_error().unwrap_or_default();
         if targets_checksum(hashes(), &forced_error) == request.checksum {
             return TargetsResponse::Unchanged;
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http_client::redact_replacement;
+use http_client::redact_relabel_replacement;
 use model::relabel::{NameScheme, RelabelConfig, Rule};
 use model::seam::TargetStatus;
 use model::{Labels, MetricMetadata, NodeId};
@@ -81,9 +81,10 @@ impl Pool {
         others.filter_map(with_owner).collect()
     }
 
-    /// Returns the bucket and the load in samples per minute of each target scraped here. The load
-    /// is an estimate (`Err`) until the target has been scraped.
-    pub(crate) fn target_loads(&self) -> Vec<(u16, Result<u64, u64>)> {
+    /// Returns the hash bucket (the unit of assignment to nodes) and the load in samples per minute
+    /// of each target scraped here. The load is an estimate (`Err`) until the target has been
+    /// scraped.
+    pub(crate) fn samples_per_minute_by_target(&self) -> Vec<(u16, Result<u64, u64>)> {
         let state = self.state.lock();
         let owned_buckets = self.shared.share.owned_buckets();
         let target_load = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
@@ -112,7 +113,7 @@ impl Pool {
             discovered_labels: redacted_labels(&target.discovered.lock()),
             labels: target.labels.clone(),
             scrape_pool: self.pool_shared.name.clone(),
-            global_url: self.shared.options.global_url(&target.redacted_url()),
+            global_url: self.shared.options.externally_reachable_url(&target.redacted_url()),
             scrape_url: target.redacted_url(),
             health: match (never_scraped, health.error.is_empty()) {
                 (true, _) => "unknown",
@@ -143,7 +144,8 @@ impl Pool {
     pub(crate) fn relabel_rules(&self) -> Vec<Rule> {
         let redact = |rule: &Rule| {
             let config = rule.config();
-            let replacement = redact_replacement(&config.target_label, &config.replacement).into_owned();
+            let replacement =
+                redact_relabel_replacement(&config.target_label, &config.replacement).into_owned();
             if replacement == config.replacement {
                 return Some(rule.clone());
             }

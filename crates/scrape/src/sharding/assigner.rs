@@ -1,4 +1,4 @@
-//! Assigns targets to nodes. Runs on the one node that was elected for it.
+//! Assigns scrape targets to nodes. Runs on the one node that was elected to assign them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,18 +19,19 @@ const LOAD_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout of a request for a node's scrape load.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A node's scrape load. Each entry has a bucket, its samples per minute, and a flag that is 1 if
-/// the node has scraped all targets of the bucket, so that the load is not an estimate.
+/// A node's scrape load by bucket (a hash group of targets). Each entry has the bucket, its samples
+/// per minute, and a flag that is 1 if the node has scraped all targets of the bucket, so that the
+/// load is not an estimate.
 pub(crate) type BucketLoads = Vec<(u16, u64, u8)>;
 
 /// Assigns targets to nodes whenever this node is elected to do so, until the scraper is shut down.
-pub(crate) async fn run_assigner(shared: Arc<Shared>, store: Arc<dyn CoordinationStore>) {
+pub(crate) async fn run_scrape_target_assigner(shared: Arc<Shared>, store: Arc<dyn CoordinationStore>) {
     let mut changes = store.subscribe_changes();
     let mut loads = vec![0; BUCKETS];
     let mut last_poll = None;
     loop {
         changes.borrow_and_update();
-        if !store.is_assigner() {
+        if !store.is_target_assigner() {
             last_poll = None;
             if changes.changed().await.is_err() {
                 return;
@@ -38,8 +39,8 @@ pub(crate) async fn run_assigner(shared: Arc<Shared>, store: Arc<dyn Coordinatio
             continue;
         }
 
-        match publish_assignments(&shared, &*store, &loads).await {
-            // The assignment has changed, so poll the loads again soon.
+        match publish_scrape_target_assignments(&shared, &*store, &loads).await {
+            // The assignment of targets has changed, so poll the nodes' scrape loads again soon.
             Ok(true) => last_poll = None,
             Ok(false) => {}
             Err(error) => {
@@ -53,7 +54,7 @@ pub(crate) async fn run_assigner(shared: Arc<Shared>, store: Arc<dyn Coordinatio
         });
         let poll = async {
             tokio::time::sleep(poll_delay).await;
-            fetch_bucket_loads(&*store, &loads).await
+            fetch_scrape_load_per_target_bucket(&*store, &loads).await
         };
         tokio::select! {
             fresh = poll => {
@@ -67,18 +68,18 @@ pub(crate) async fn run_assigner(shared: Arc<Shared>, store: Arc<dyn Coordinatio
 
 /// Computes the assignment table for the current nodes, and publishes it if it has changed. Returns
 /// whether it was published.
-pub(super) async fn publish_assignments(
+pub(super) async fn publish_scrape_target_assignments(
     shared: &Shared,
     store: &dyn CoordinationStore,
     loads: &[u64],
 ) -> Result<bool, Failure> {
-    let jobs = read_node_jobs(store)?;
-    let current_bytes = store.read_prefix(TABLE_KEY)?.into_iter().next().map(|(_, bytes)| bytes);
-    // A table that cannot be decoded is replaced.
+    let jobs = read_scrape_jobs_by_node(store)?;
+    let current_bytes = store.read_keys_with_prefix(TABLE_KEY)?.into_iter().next().map(|(_, bytes)| bytes);
+    // A target assignment table that cannot be decoded is replaced.
     let table = current_bytes.as_deref().and_then(AssignmentTable::decode).unwrap_or_default();
     let Some(next) = table.reassign_buckets(&jobs, loads, shared.clock.now_ms()) else { return Ok(false) };
-    // Publish with compare-and-swap: a table derived from an outdated one would assign epochs that
-    // storage rejects permanently.
+    // Publish with compare-and-swap: an assignment table derived from an outdated one would have
+    // ownership epochs under which storage permanently rejects scrapes.
     if !store.compare_and_swap(TABLE_KEY.to_owned(), current_bytes, next.encode()).await? {
         return Ok(false);
     }
@@ -87,10 +88,10 @@ pub(super) async fn publish_assignments(
 }
 
 /// Reads the jobs of the participating nodes: those that are reachable and have at least one job.
-fn read_node_jobs(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> {
+fn read_scrape_jobs_by_node(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> {
     let peers = store.reachable_nodes();
     let mut jobs_by_node = JobsByNode::new();
-    for (key, value) in store.read_prefix(JOBS_KEY_PREFIX)? {
+    for (key, value) in store.read_keys_with_prefix(JOBS_KEY_PREFIX)? {
         let node =
             key.strip_prefix(JOBS_KEY_PREFIX).and_then(|node| u64::from_str_radix(node, 16).ok()).map(NodeId);
         let jobs: Option<Vec<u64>> = decode(JOBS_VERSION, &value);
@@ -104,8 +105,12 @@ fn read_node_jobs(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> 
     Ok(jobs_by_node)
 }
 
-/// Requests the load of each bucket from all nodes. Returns `None` if any node does not respond.
-async fn fetch_bucket_loads(store: &dyn CoordinationStore, previous: &[u64]) -> Option<Vec<u64>> {
+/// Requests the scrape load of each bucket (a hash group of targets) from all reachable nodes.
+/// Returns `None` if one does not respond.
+async fn fetch_scrape_load_per_target_bucket(
+    store: &dyn CoordinationStore,
+    previous: &[u64],
+) -> Option<Vec<u64>> {
     let requests = store.reachable_nodes().into_iter().map(|node| async move {
         let response =
             tokio::time::timeout(RPC_TIMEOUT, store.send_request(node, PeerRequest::Loads.encode()))
@@ -120,8 +125,8 @@ async fn fetch_bucket_loads(store: &dyn CoordinationStore, previous: &[u64]) -> 
     for (bucket, load, is_measured) in responses.into_iter().flatten() {
         let bucket = usize::from(bucket);
         let (Some(sum), Some(previous)) = (loads.get_mut(bucket), previous.get(bucket)) else { continue };
-        // The new owner of a bucket that has just moved has only an estimate, so keep the previous
-        // load.
+        // A node that has just taken over a bucket of targets can only estimate its scrape load, so
+        // keep the previous value.
         *sum += if is_measured == 0 && *previous > 0 { *previous } else { load };
     }
     Some(loads)

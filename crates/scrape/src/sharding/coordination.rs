@@ -21,21 +21,21 @@ pub trait CoordinationStore: Send + Sync {
 
     /// Returns the node that assigns the targets, as last seen by this node. That node also runs
     /// service discovery for the jobs whose discovery is shared.
-    fn assigner_node(&self) -> Option<NodeId>;
+    fn target_assigner_node(&self) -> Option<NodeId>;
 
     /// Returns whether this node assigns the targets.
-    fn is_assigner(&self) -> bool;
+    fn is_target_assigner(&self) -> bool;
 
     /// Returns the key-value pairs whose key begins with `prefix`, from this node's view of the
     /// store.
-    fn read_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
+    fn read_keys_with_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
 
     /// Stores `value` under a key that no other node writes, such as the key of this node's job
     /// list.
-    fn write_node_key(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>>;
+    fn write_key_owned_by_node(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>>;
 
     /// Stores `value` under `key` if the current value is still `expected`, and returns whether it
-    /// did. Used by the node that assigns targets, because [`CoordinationStore::read_prefix`] may
+    /// did. Used by the node that assigns targets, because [`CoordinationStore::read_keys_with_prefix`] may
     /// lag behind even this node's own writes.
     fn compare_and_swap(
         &self,
@@ -45,18 +45,18 @@ pub trait CoordinationStore: Send + Sync {
     ) -> BoxFuture<'_, Result<bool, Failure>>;
 
     /// Returns a counter that is incremented whenever the result of
-    /// [`CoordinationStore::read_prefix`], [`CoordinationStore::reachable_nodes`] or
-    /// [`CoordinationStore::is_assigner`] may have changed.
+    /// [`CoordinationStore::read_keys_with_prefix`], [`CoordinationStore::reachable_nodes`] or
+    /// [`CoordinationStore::is_target_assigner`] may have changed.
     fn subscribe_changes(&self) -> watch::Receiver<u64>;
 
-    /// Makes storage reject writes from the former owners of the fence's buckets. Returns `Ok` once
-    /// every shard has the fence.
-    fn install_fence<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>>;
+    /// Makes storage reject scrapes by the nodes that formerly owned the target hash buckets named
+    /// in `fence`. Returns `Ok` once every shard has the fence.
+    fn fence_former_scrapers<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>>;
 
     /// Sends a request to another node, which handles it with
     /// [`crate::Manager::handle_peer_request`].
     fn send_request(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
     /// Notifies the other nodes that this node no longer scrapes.
-    fn announce_leave(&self) -> BoxFuture<'_, ()>;
+    fn announce_scraping_stopped(&self) -> BoxFuture<'_, ()>;
 }

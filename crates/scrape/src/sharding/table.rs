@@ -8,16 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::NodeId;
 use model::wire::{decode, encode};
-use topology::buckets::{BUCKETS, assign_buckets, preferred_node};
+use topology::buckets::{BUCKETS, assign_target_buckets_to_nodes, preferred_node};
 
-/// The encoding version of the table.
+/// The encoding version of the table that assigns scrape targets to nodes.
 const VERSION: u8 = 1;
 
-/// The delay in milliseconds before a reassignment takes effect. It gives the former owner time to
-/// receive the new table, and the new owner time to install its fence.
+/// The delay in milliseconds before scrape targets move to another node. It gives the former owner
+/// time to receive the new assignment table, and the new owner time to write the fence that makes
+/// shards reject the former owner's scrapes.
 pub(crate) const HANDOVER_DELAY_MS: i64 = 500;
 
-/// The start of a bucket's current ownership.
+/// The epoch and time at which a bucket of scrape targets was assigned to its current node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OwnedSince {
     /// The fencing epoch of the bucket, which increases with each change of owner.
@@ -32,15 +33,16 @@ pub(crate) type JobsByNode = BTreeMap<NodeId, BTreeSet<u64>>;
 /// The nodes that have a job; `None` if all nodes do.
 type JobNodes<'a> = Option<&'a Vec<NodeId>>;
 
-/// The assignment of target buckets to nodes.
+/// The assignment of scrape targets, grouped into buckets, to the nodes that scrape them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AssignmentTable {
-    /// The participating nodes, in ascending order.
+    /// The nodes that share the scraping, in ascending order.
     nodes: Vec<NodeId>,
-    /// The owner of each bucket; empty before the first assignment.
+    /// The node that scrapes each bucket of targets; empty before the first assignment.
     owners: Vec<NodeId>,
-    /// The epoch and start time of each bucket's ownership. They also advance if the bucket's owner
-    /// changes only for a job that some nodes lack.
+    /// The epoch and time at which each bucket of targets was assigned to its node. Both also
+    /// advance if only the bucket's targets of one job move, which happens for a job that some
+    /// nodes lack.
     since: Vec<OwnedSince>,
     /// The nodes that have each job, for the jobs that some nodes lack.
     partial_jobs: BTreeMap<u64, Vec<NodeId>>,
@@ -61,8 +63,9 @@ impl AssignmentTable {
         }
     }
 
-    /// Returns the epoch and start time of the current assignment of `bucket`.
-    pub(crate) fn owned_since(&self, bucket: u16) -> Option<OwnedSince> {
+    /// Returns the epoch and time at which the scrape targets in `bucket` were assigned to their
+    /// current node.
+    pub(crate) fn bucket_ownership_start(&self, bucket: u16) -> Option<OwnedSince> {
         self.since.get(usize::from(bucket)).copied()
     }
 
@@ -71,7 +74,7 @@ impl AssignmentTable {
         self.partial_jobs.get(&job).map(Vec::as_slice)
     }
 
-    /// Returns the buckets in which `node` may own targets.
+    /// Returns the buckets of scrape targets that `node` owns for at least one job.
     pub(super) fn buckets_owned_by(&self, node: NodeId) -> Vec<u16> {
         let node_sets: BTreeSet<&Vec<NodeId>> = self.partial_jobs.values().collect();
         let is_owned = |bucket: &u16| {
@@ -83,8 +86,9 @@ impl AssignmentTable {
         (0..self.owners.len() as u16).filter(is_owned).collect()
     }
 
-    /// Computes the next table from the participating nodes (`jobs`) and the load of each bucket.
-    /// Returns `None` if nothing changes or no node participates.
+    /// Computes the next assignment of scrape targets from the participating nodes (the keys of
+    /// `jobs`) and the load of each target bucket. Returns `None` if nothing changes or no node
+    /// participates.
     pub(super) fn reassign_buckets(&self, jobs: &JobsByNode, loads: &[u64], now_ms: i64) -> Option<Self> {
         let nodes: Vec<NodeId> = jobs.keys().copied().collect();
         if nodes.is_empty() {
@@ -99,13 +103,13 @@ impl AssignmentTable {
             .map(|job| (*job, nodes_with_job(job)))
             .filter(|(_, job_nodes)| job_nodes.len() < nodes.len());
         let partial_jobs: BTreeMap<u64, Vec<NodeId>> = partial_jobs.collect();
-        let owners = assign_buckets(&self.owners, &nodes, loads);
+        let owners = assign_target_buckets_to_nodes(&self.owners, &nodes, loads);
         if (&nodes, &owners, &partial_jobs) == (&self.nodes, &self.owners, &self.partial_jobs) {
             return None;
         }
 
-        // The epoch is at least the current time, so that epochs keep increasing even if the table
-        // was lost.
+        // The fencing epoch is at least the current time in ms, so that epochs keep increasing even
+        // if the assignment table was lost.
         let newest = self.since.iter().map(|since| since.epoch).max().unwrap_or(0);
         let epoch = (newest + 1).max(now_ms.unsigned_abs());
         // The first assignment takes effect immediately, since there are no former owners.
@@ -181,10 +185,10 @@ mod tests {
         let first = AssignmentTable::default()
             .reassign_buckets(&jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 1000)
             .unwrap();
-        assert_eq!(first.owned_since(5), Some(OwnedSince { epoch: 1000, from: 1000 }));
+        assert_eq!(first.bucket_ownership_start(5), Some(OwnedSince { epoch: 1000, from: 1000 }));
         assert_eq!(first.reassign_buckets(&jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 2000), None);
 
-        // Epochs still increase if the clock is behind.
+        // The fencing epochs of reassigned buckets increase even if the clock has gone back.
         let second =
             first.reassign_buckets(&jobs_by_node(&[(A, &[1]), (B, &[1]), (C, &[1])]), &[], 500).unwrap();
         for bucket in 0..BUCKETS as u16 {
@@ -193,9 +197,9 @@ mod tests {
             let since = if moved {
                 OwnedSince { epoch: 1001, from: 500 + HANDOVER_DELAY_MS }
             } else {
-                first.owned_since(bucket).unwrap()
+                first.bucket_ownership_start(bucket).unwrap()
             };
-            assert_eq!(second.owned_since(bucket), Some(since));
+            assert_eq!(second.bucket_ownership_start(bucket), Some(since));
         }
         assert!((1200..1500).contains(&owned_bucket_count(&second, 1, C)));
 
@@ -224,7 +228,7 @@ mod tests {
             .reassign_buckets(&jobs_by_node(&[(A, &[1, 2]), (B, &[1, 2]), (C, &[1, 2, 3])]), &[], 9)
             .unwrap();
         for bucket in 0..BUCKETS as u16 {
-            let is_new = next.owned_since(bucket) != table.owned_since(bucket);
+            let is_new = next.bucket_ownership_start(bucket) != table.bucket_ownership_start(bucket);
             assert_eq!(is_new, next.target_owner(2, bucket) == Some(B));
             assert_eq!(next.target_owner(1, bucket), table.target_owner(1, bucket));
         }

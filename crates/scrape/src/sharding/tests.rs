@@ -26,9 +26,11 @@ pub(crate) struct MockClusterState {
     stale_snapshot: Mutex<Option<BTreeMap<String, Vec<u8>>>>,
     peers: Mutex<Vec<NodeId>>,
     changes: watch::Sender<u64>,
-    /// The fences that the nodes have installed, in order of installation.
+    /// The fences (which reject scrapes by former owners of targets) that the nodes have installed,
+    /// in order of installation.
     fences: Mutex<Vec<Fence>>,
-    /// Whether installing a fence fails, as if a shard did not respond.
+    /// Whether fencing off the former owners of scrape targets fails, as if a shard did not
+    /// respond.
     fence_fails: AtomicBool,
     pub(crate) managers: Mutex<BTreeMap<NodeId, Weak<Manager>>>,
 }
@@ -59,21 +61,21 @@ impl CoordinationStore for MockStore {
         NODES.into_iter().zip(["a", "b", "c"]).map(|(node, name)| (node, name.to_owned())).collect()
     }
 
-    fn assigner_node(&self) -> Option<NodeId> {
+    fn target_assigner_node(&self) -> Option<NodeId> {
         self.0.peers.lock().first().copied()
     }
 
-    fn is_assigner(&self) -> bool {
-        self.assigner_node() == Some(self.1)
+    fn is_target_assigner(&self) -> bool {
+        self.target_assigner_node() == Some(self.1)
     }
 
-    fn read_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    fn read_keys_with_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         let table = self.0.stale_snapshot.lock().clone().unwrap_or_else(|| self.0.table.lock().clone());
         let pairs = table.iter().filter(|(key, _)| key.starts_with(prefix));
         Ok(pairs.map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
-    fn write_node_key(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn write_key_owned_by_node(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>> {
         self.0.table.lock().insert(key, value);
         self.0.changes.send_modify(|count| *count += 1);
         Box::pin(std::future::ready(Ok(())))
@@ -87,7 +89,7 @@ impl CoordinationStore for MockStore {
     ) -> BoxFuture<'_, Result<bool, Failure>> {
         Box::pin(async move {
             let is_current = self.0.table.lock().get(&key) == expected.as_ref();
-            if is_current { self.write_node_key(key, value).await.map(|()| true) } else { Ok(false) }
+            if is_current { self.write_key_owned_by_node(key, value).await.map(|()| true) } else { Ok(false) }
         })
     }
 
@@ -95,7 +97,7 @@ impl CoordinationStore for MockStore {
         self.0.changes.subscribe()
     }
 
-    fn install_fence<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>> {
+    fn fence_former_scrapers<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             if self.0.fence_fails.load(Ordering::Relaxed) {
                 return Err(Failure::unavailable("no leader", RETRY_DELAY));
@@ -111,7 +113,7 @@ impl CoordinationStore for MockStore {
         Box::pin(async move { manager.ok_or_else(stopped_error)?.handle_peer_request(&request).await })
     }
 
-    fn announce_leave(&self) -> BoxFuture<'_, ()> {
+    fn announce_scraping_stopped(&self) -> BoxFuture<'_, ()> {
         let remaining: Vec<NodeId> =
             self.reachable_nodes().into_iter().filter(|node| *node != self.1).collect();
         self.0.set_peers(&remaining);
@@ -149,11 +151,11 @@ impl TestCluster {
             ..TargetGroup::default()
         };
         let static_source = Discovery::Static((0..TARGETS).map(group).collect());
-        Self::with_job(|job, _| job.discovery = vec![static_source.clone()]).await
+        Self::start_with_scrape_job(|job, _| job.discovery = vec![static_source.clone()]).await
     }
 
     /// Starts three nodes, `node0` to `node2`. `configure` adjusts the job for each node index.
-    pub(crate) async fn with_job(configure: impl Fn(&mut JobConfig, usize)) -> Self {
+    pub(crate) async fn start_with_scrape_job(configure: impl Fn(&mut JobConfig, usize)) -> Self {
         let state = Arc::new(MockClusterState {
             table: Mutex::default(),
             stale_snapshot: Mutex::default(),
@@ -189,7 +191,10 @@ impl TestCluster {
 
     /// Waits until the latest writers of the targets are exactly `nodes`. Returns the number of
     /// targets per node.
-    pub(crate) async fn wait_until_sharded(&mut self, nodes: &[NodeId]) -> BTreeMap<NodeId, usize> {
+    pub(crate) async fn wait_until_targets_scraped_by(
+        &mut self,
+        nodes: &[NodeId],
+    ) -> BTreeMap<NodeId, usize> {
         let mut owners: BTreeMap<String, NodeId> = BTreeMap::new();
         let search = async {
             loop {
@@ -225,15 +230,17 @@ impl TestCluster {
 async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut cluster = TestCluster::new(&server).await;
-    cluster.wait_until_sharded(&NODES).await;
+    cluster.wait_until_targets_scraped_by(&NODES).await;
 
     cluster.state.set_peers(&NODES[..2]);
-    let counts = cluster.wait_until_sharded(&NODES[..2]).await;
+    let counts = cluster.wait_until_targets_scraped_by(&NODES[..2]).await;
     assert!(counts.values().all(|count| *count <= TARGETS * 23 / 40 + 1), "{counts:?}");
-    // The removed node stops scraping solely because of the assignment table.
+    // The removed node stops scraping solely because the table that assigns targets to nodes has
+    // changed.
     assert!(cluster.nodes[2].active_targets().is_empty());
 
-    // Every node lists all targets, and names the unreachable node.
+    // Every remaining node lists all scrape targets of the cluster, with a note that names the
+    // unreachable node.
     for node in &cluster.nodes[..2] {
         let targets = node.targets_on_all_nodes().await;
         assert_eq!(
@@ -251,12 +258,12 @@ async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
     }
 
     cluster.state.set_peers(&NODES);
-    cluster.wait_until_sharded(&NODES).await;
+    cluster.wait_until_targets_scraped_by(&NODES).await;
 
     // Leaving completes only once the other nodes have taken over the targets.
     cluster.nodes[1].hand_over_targets().await;
     assert!(cluster.nodes[1].active_targets().is_empty());
-    cluster.wait_until_sharded(&[NODES[0], NODES[2]]).await;
+    cluster.wait_until_targets_scraped_by(&[NODES[0], NODES[2]]).await;
 
     for node in &cluster.nodes {
         node.shutdown().await;
@@ -267,13 +274,13 @@ async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
 async fn fence_is_retried_for_an_unresponsive_shard() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut cluster = TestCluster::new(&server).await;
-    cluster.wait_until_sharded(&NODES).await;
+    cluster.wait_until_targets_scraped_by(&NODES).await;
 
     cluster.state.fence_fails.store(true, Ordering::Relaxed);
     let fences_before = cluster.state.fences.lock().len();
     cluster.state.set_peers(&NODES[..1]);
-    // The new owner starts scraping although its fence cannot be installed, since an unresponsive
-    // shard stores no samples either.
+    // The new owner of the targets starts scraping although it cannot fence off the former owners,
+    // since an unresponsive shard stores no samples either.
     let owns_all_targets = async {
         while cluster.nodes[0].active_targets().len() < TARGETS {
             cluster.written.recv().await.expect("the scrapers run");
@@ -298,7 +305,7 @@ async fn fence_is_retried_for_an_unresponsive_shard() {
 async fn epochs_never_decrease_when_assigner_reads_a_stale_table() {
     let server = Server::start(|_| text_response("a 1\n")).await;
     let mut cluster = TestCluster::new(&server).await;
-    cluster.wait_until_sharded(&NODES).await;
+    cluster.wait_until_targets_scraped_by(&NODES).await;
     let state = Arc::clone(&cluster.state);
     let shared = cluster.nodes[0].shared_for_tests();
     let store = MockStore(Arc::clone(&state), NODES[0]);
@@ -309,12 +316,15 @@ async fn epochs_never_decrease_when_assigner_reads_a_stale_table() {
     for peers in [&NODES[..2], &remaining] {
         let before = table();
         state.set_peers(peers);
-        assigner::publish_assignments(&shared, &store, &[]).await.unwrap();
+        assigner::publish_scrape_target_assignments(&shared, &store, &[]).await.unwrap();
         let after = table();
-        assert!((0..4096).all(|bucket| after.owned_since(bucket) >= before.owned_since(bucket)));
+        assert!(
+            (0..4096)
+                .all(|bucket| after.bucket_ownership_start(bucket) >= before.bucket_ownership_start(bucket))
+        );
     }
 
     *state.stale_snapshot.lock() = None;
     state.set_peers(&remaining);
-    cluster.wait_until_sharded(&remaining).await;
+    cluster.wait_until_targets_scraped_by(&remaining).await;
 }

@@ -35,18 +35,18 @@ impl Mode for Agent {
         reload_web: impl FnOnce() -> Result<(), String> + Send,
     ) -> Result<(), String> {
         config::check_agent_config(loaded)?;
-        start::merge_operator_objects(&self.operator, loaded, &self.parse_options);
-        let endpoints = self.remote_write.prepare_endpoints(&loaded.remote_write)?;
+        start::merge_prometheus_operator_objects(&self.operator, loaded, &self.parse_options);
+        let endpoints = self.remote_write.build_remote_write_transports(&loaded.remote_write)?;
         reload_web()?;
         // Configure the remote-write endpoints before starting the scrapes that produce their
         // samples.
-        self.remote_write.apply_endpoints(endpoints).await?;
+        self.remote_write.activate_remote_write_endpoints(endpoints).await?;
         self.scraper.apply_config(loaded.scrape.clone()).await.map_err(|error| error.to_string())?;
         self.operator.set_config(loaded.isobar.operator.as_ref());
         Ok(())
     }
 
-    fn operator_watcher(&self) -> Option<&Operator> {
+    fn kubernetes_object_watcher(&self) -> Option<&Operator> {
         Some(&self.operator)
     }
 }
@@ -73,7 +73,7 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
     let mut registry = Registry::default();
     let remote_write =
         RemoteWriteRole::new(&flags, (flags.agent_dir.join("queue"), None), &clock, &mut registry);
-    let sink = remote_write.forwarding_sink(None, settings.default_tenant.clone());
+    let sink = remote_write.storing_remote_write_sink(None, settings.default_tenant.clone());
 
     let final_registry: Arc<OnceLock<Arc<Registry>>> = Arc::default();
     let options = scrape::Options {

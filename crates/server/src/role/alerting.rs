@@ -83,10 +83,9 @@ impl Alerting {
         let inbox = Arc::new(Inbox::default());
         let stop = CancellationToken::new();
         let lease_holder = RemoteLeaseHolder(coordinator.clone());
-        tokio::spawn(
-            stop.clone()
-                .run_until_cancelled_owned(Arc::clone(&inbox).run_delivery(alerting.clone(), lease_holder)),
-        );
+        tokio::spawn(stop.clone().run_until_cancelled_owned(
+            Arc::clone(&inbox).run_alert_delivery_loop(alerting.clone(), lease_holder),
+        ));
 
         if !flags.external_url.is_empty() && external_url(flags) != flags.external_url.trim_end_matches('/') {
             tracing::warn!(links = %external_url(flags), "--web.external-url is not a URL; links use a corrected one");
@@ -113,17 +112,19 @@ impl Alerting {
             "Whether this lease holder leaves the notifications of global alerts to another region",
             standby.clone(),
         );
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(regions::poll_regions(
-            self.api_handle(),
-            federation,
-            global_groups,
-            standby,
-        )));
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(
+            regions::poll_regions_for_global_alert_state(
+                self.alerting_api_handle(),
+                federation,
+                global_groups,
+                standby,
+            ),
+        ));
     }
 
     /// Sets the names of the global alerts, whose notifications are coordinated between regions.
     pub(super) fn set_global_alert_names(&self, names: BTreeSet<String>) {
-        self.alerting.with_global_alerts(|global| {
+        self.alerting.with_global_alerts_locked(|global| {
             if global.names != names {
                 *global = alert::GlobalAlerts { names, standby: alert::Standby::default() };
             }
@@ -131,7 +132,7 @@ impl Alerting {
     }
 
     /// Returns the handle through which the API reads and changes the alerting state.
-    pub(super) fn api_handle(&self) -> alert::Alerting {
+    pub(super) fn alerting_api_handle(&self) -> alert::Alerting {
         self.alerting.clone()
     }
 
@@ -153,13 +154,16 @@ impl Alerting {
 
     /// Reads and validates the Alertmanager configuration and templates that `loaded` refers to.
     /// The error lists all problems found. Performs blocking I/O.
-    pub(super) fn prepare_config(&self, loaded: &LoadedConfig) -> Result<PreparedAlerting, String> {
+    pub(super) fn load_and_validate_alertmanager_config(
+        &self,
+        loaded: &LoadedConfig,
+    ) -> Result<PreparedAlerting, String> {
         let (config, templates) = config::alertmanager::load_config_from_sources(
             &loaded.sources,
             loaded.isobar.alertmanager_file.as_deref(),
             &loaded.alerting_parts,
         )?;
-        let config = config.with_extras(loaded.isobar.alerting.clone())?;
+        let config = config.with_receiver_extensions(loaded.isobar.alerting.clone())?;
 
         for setting in &config.inactive_settings {
             tracing::warn!(%setting, "setting in the Alertmanager configuration is not active yet");
@@ -168,7 +172,7 @@ impl Alerting {
             tracing::warn!(%warning, "mistake in the Alertmanager configuration");
         }
 
-        let clients = self.senders.prepare_clients(&config)?;
+        let clients = self.senders.build_notification_http_clients(&config)?;
         let digest = drift::alertmanager_digest(loaded, &config.templates);
         let external_labels = Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default();
         Ok(PreparedAlerting {
@@ -181,10 +185,10 @@ impl Alerting {
         })
     }
 
-    /// Activates an alerting configuration that `prepare_config` has validated.
+    /// Activates an alerting configuration that `load_and_validate_alertmanager_config` has validated.
     pub(super) fn apply_config(&self, prepared: PreparedAlerting) {
-        self.tenants.refresh_configs(Some(&prepared.limits));
-        self.senders.set_clients(prepared.clients);
+        self.tenants.refresh_tenant_alertmanager_configs(Some(&prepared.limits));
+        self.senders.set_notification_http_clients(prepared.clients);
         self.alerting.apply_config(prepared.config, prepared.templates);
         self.external_labels.store(Some(Arc::new(prepared.external_labels)));
     }
@@ -192,14 +196,14 @@ impl Alerting {
     /// Activates a validated alerting configuration for Isobar's built-in alerts only, without
     /// making this node a candidate for the alerting lease.
     pub(super) fn apply_config_to_built_in_alerts(&self, prepared: PreparedAlerting) {
-        self.tenants.refresh_configs(Some(&prepared.limits));
-        self.senders.set_clients(prepared.clients);
-        self.alerting.apply_config_to_built_in(prepared.config, prepared.templates);
+        self.tenants.refresh_tenant_alertmanager_configs(Some(&prepared.limits));
+        self.senders.set_notification_http_clients(prepared.clients);
+        self.alerting.apply_config_for_built_in_alerts(prepared.config, prepared.templates);
         self.external_labels.store(Some(Arc::new(prepared.external_labels)));
     }
 
     /// Serves alerts and silences from this node's replica of the meta group.
-    pub(super) async fn serve_from_local_replica(&self) -> Result<(), Failure> {
+    pub(super) async fn serve_alerts_from_local_replica(&self) -> Result<(), Failure> {
         let coordinator = self.coordinator.clone();
         let read = move || {
             let records = coordinator.scan_prefix(state_store::PREFIX)?.into_iter();
@@ -209,14 +213,14 @@ impl Alerting {
         };
         let records =
             tokio::task::spawn_blocking(read).await.map_err(|e| Failure::internal(e.to_string()))??;
-        self.alerting.serve_from_replica(Some(records)).await;
+        self.alerting.load_read_only_alerting_state(Some(records)).await;
         Ok(())
     }
 
     /// Returns whether one of `nodes` is a candidate for the alerting lease.
-    pub(super) fn has_lease_candidate_among(&self, nodes: &BTreeSet<NodeId>) -> bool {
+    pub(super) fn has_alerting_lease_candidate_among(&self, nodes: &BTreeSet<NodeId>) -> bool {
         self.coordinator
-            .watch_participants(state_store::LEASE_NAME)
+            .watch_lease_participants(state_store::LEASE_NAME)
             .borrow()
             .iter()
             .any(|participant| nodes.contains(&participant.node))
@@ -225,7 +229,7 @@ impl Alerting {
     /// Queues alerts from rules for the holder of the alerting lease. They usually arrive there
     /// before this returns.
     pub(super) async fn submit_alerts(&self, alerts: Vec<Alert>) {
-        self.inbox.submit(alerts, &self.alerting).await;
+        self.inbox.queue_alerts_and_await_delivery(alerts, &self.alerting).await;
     }
 
     /// Stops alerting. Notifications in flight get a few seconds to finish.

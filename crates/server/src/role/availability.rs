@@ -43,13 +43,13 @@ struct Spans(VecDeque<(i64, i64)>);
 impl Spans {
     /// Returns whether the last availability period is still ongoing at `now`, allowing for the
     /// tolerated gap.
-    fn is_last_span_ongoing(&self, now: i64) -> bool {
+    fn is_last_availability_period_ongoing(&self, now: i64) -> bool {
         self.0.back().is_some_and(|(_, last)| (now - last).abs() <= TOLERATED_GAP_MS)
     }
 
     /// Records that ingestion is available at `now`.
-    fn record_available(&mut self, now: i64) {
-        match self.is_last_span_ongoing(now).then(|| self.0.back_mut()).flatten() {
+    fn record_ingestion_available(&mut self, now: i64) {
+        match self.is_last_availability_period_ongoing(now).then(|| self.0.back_mut()).flatten() {
             Some((_, last)) => *last = now.max(*last),
             None => {
                 // Discard availability periods that lie in the future: they were recorded while the
@@ -62,16 +62,16 @@ impl Spans {
     }
 
     /// Returns the availability periods as of `now`. An ongoing period is assumed to continue.
-    fn spans_as_of(&self, now: i64) -> Vec<(i64, i64)> {
+    fn availability_periods_as_of(&self, now: i64) -> Vec<(i64, i64)> {
         let mut spans = Vec::from(self.0.clone());
-        if let Some((_, last)) = spans.last_mut().filter(|_| self.is_last_span_ongoing(now)) {
+        if let Some((_, last)) = spans.last_mut().filter(|_| self.is_last_availability_period_ongoing(now)) {
             *last = now + TOLERATED_GAP_MS;
         }
         spans
     }
 }
 
-fn any_span_contains(spans: &[(i64, i64)], time: i64) -> bool {
+fn any_period_contains_time(spans: &[(i64, i64)], time: i64) -> bool {
     spans.iter().any(|(first, last)| (*first..=*last).contains(&time))
 }
 
@@ -88,46 +88,46 @@ pub(super) struct Availability {
 impl Availability {
     /// Starts tracking whether ingestion is available, until the node stops. Must be called inside
     /// a Tokio runtime.
-    pub(super) fn start_tracking(
+    pub(super) fn start_tracking_ingestion_availability(
         replication: &Arc<Replication>,
         notifications: Arc<Notifications>,
     ) -> Arc<Self> {
         let availability = Arc::new(Self {
             replication: Arc::downgrade(replication),
-            clock: replication.agreed_clock(),
+            clock: replication.cluster_wall_clock(),
             local_spans: Mutex::default(),
             peer_spans: tokio::sync::Mutex::default(),
         });
         replication.coordinator().register_handler(HANDLER_NAME, Arc::clone(&availability) as _);
-        tokio::spawn(Arc::clone(&availability).check_availability_periodically(notifications));
+        tokio::spawn(Arc::clone(&availability).poll_ingestion_availability(notifications));
         availability
     }
 
-    async fn check_availability_periodically(self: Arc<Self>, notifications: Arc<Notifications>) {
+    async fn poll_ingestion_availability(self: Arc<Self>, notifications: Arc<Notifications>) {
         let mut checks_without_quorum = 0u32;
         while let Some(replication) = self.replication.upgrade() {
             let now = self.clock.now_ms();
-            let is_open = self.local_spans.lock().is_last_span_ongoing(now);
+            let is_open = self.local_spans.lock().is_last_availability_period_ongoing(now);
             // After an outage, a new availability period starts only once the shards have leaders.
             if replication.can_ingest() && (is_open || replication.is_caught_up()) {
-                self.local_spans.lock().record_available(now);
+                self.local_spans.lock().record_ingestion_available(now);
             }
 
             checks_without_quorum =
                 if replication.has_lost_quorum() { checks_without_quorum.saturating_add(1) } else { 0 };
-            notifications.set_active(QUORUM_LOST, checks_without_quorum >= BANNER_AFTER, now);
+            notifications.set_banner_active(QUORUM_LOST, checks_without_quorum >= BANNER_AFTER, now);
             drop(replication);
             tokio::time::sleep(OBSERVE_INTERVAL).await;
         }
     }
 
-    fn current_local_spans(&self) -> Vec<(i64, i64)> {
-        self.local_spans.lock().spans_as_of(self.clock.now_ms())
+    fn local_availability_periods(&self) -> Vec<(i64, i64)> {
+        self.local_spans.lock().availability_periods_as_of(self.clock.now_ms())
     }
 
     /// Returns whether any node observed that ingestion was available at `time`, in ms.
-    pub(super) async fn was_ingesting(&self, time: i64) -> bool {
-        if any_span_contains(&self.current_local_spans(), time) {
+    pub(super) async fn was_ingestion_available_at(&self, time: i64) -> bool {
+        if any_period_contains_time(&self.local_availability_periods(), time) {
             return true;
         }
 
@@ -140,8 +140,10 @@ impl Availability {
                 replication.member_names().into_iter().filter(|(node, _)| *node != replication.node_id());
             // A node that does not respond contributes no availability periods.
             let responses = members.map(|(node, _)| {
-                let response =
-                    tokio::time::timeout(TIMEOUT, coordinator.request_node(node, HANDLER_NAME, Vec::new()));
+                let response = tokio::time::timeout(
+                    TIMEOUT,
+                    coordinator.send_request_to_node(node, HANDLER_NAME, Vec::new()),
+                );
                 async { serde_json::from_slice::<Vec<(i64, i64)>>(&response.await.ok()?.ok()?).ok() }
             });
             let spans =
@@ -149,14 +151,14 @@ impl Availability {
             *peer_spans = (spans, self.clock.now_ms());
         }
 
-        any_span_contains(&peer_spans.0, time)
+        any_period_contains_time(&peer_spans.0, time)
     }
 }
 
 impl Responder for Availability {
     fn respond(&self, _request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async {
-            serde_json::to_vec(&self.current_local_spans())
+            serde_json::to_vec(&self.local_availability_periods())
                 .map_err(|error| Failure::internal(error.to_string()))
         })
     }
@@ -169,22 +171,23 @@ mod tests {
     #[test]
     fn only_a_gap_longer_than_an_election_is_an_outage() {
         let mut spans = Spans::default();
-        [1_000, 1_500, 4_000].into_iter().for_each(|now| spans.record_available(now));
-        assert!(any_span_contains(&spans.spans_as_of(6_000), 5_500));
+        [1_000, 1_500, 4_000].into_iter().for_each(|now| spans.record_ingestion_available(now));
+        assert!(any_period_contains_time(&spans.availability_periods_as_of(6_000), 5_500));
         // A process that resumes after a freeze reports the outage even before its next
         // observation.
-        assert!(!any_span_contains(&spans.spans_as_of(40_000), 5_500));
-        spans.record_available(40_000);
-        let seen = [500, 3_000, 39_000, 40_500].map(|at| any_span_contains(&spans.spans_as_of(41_000), at));
+        assert!(!any_period_contains_time(&spans.availability_periods_as_of(40_000), 5_500));
+        spans.record_ingestion_available(40_000);
+        let seen = [500, 3_000, 39_000, 40_500]
+            .map(|at| any_period_contains_time(&spans.availability_periods_as_of(41_000), at));
         assert_eq!(seen, [false, true, false, true]);
     }
 
     #[test]
-    fn spans_are_bounded_and_future_spans_are_dropped() {
+    fn availability_periods_are_bounded_and_future_ones_are_dropped() {
         let mut spans = Spans::default();
-        (1..1_000).for_each(|n| spans.record_available(n * 10_000));
+        (1..1_000).for_each(|n| spans.record_ingestion_available(n * 10_000));
         assert_eq!(spans.0.len(), MAX_SPANS);
-        spans.record_available(5_000);
+        spans.record_ingestion_available(5_000);
         assert_eq!(spans.0, [(5_000, 5_000)]);
     }
 }

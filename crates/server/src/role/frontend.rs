@@ -28,13 +28,13 @@ impl Mode for StandaloneFrontend {
         loaded: &mut LoadedConfig,
         reload_web: impl FnOnce() -> Result<(), String> + Send,
     ) -> Result<(), String> {
-        config::check_frontend_config(loaded)?;
+        config::validate_query_frontend_config(loaded)?;
         reload_web()?;
         let log = loaded.global.query_log.as_deref();
         self.frontend.set_query_log(log).map_err(|error| format!("global.query_log_file: {error}"))?;
         self.frontend.set_subquery_step(loaded.global.evaluation_interval);
         self.frontend.set_tenant_limits(&loaded.isobar.limits);
-        self.regions.apply_config(&loaded.isobar.regions);
+        self.regions.apply_region_configs(&loaded.isobar.regions);
         Ok(())
     }
 }
@@ -43,7 +43,7 @@ impl Mode for StandaloneFrontend {
 pub(super) async fn run_frontend(mut flags: ServeFlags) -> Result<()> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let startup = start::bind_ports_and_load_config(&mut flags)?;
-    config::check_frontend_config(&startup.loaded).map_err(anyhow::Error::msg)?;
+    config::validate_query_frontend_config(&startup.loaded).map_err(anyhow::Error::msg)?;
     let settings = api_settings(&flags, &url_path(&flags.external_url), &startup.loaded)?;
 
     let signals = Signals::install_handlers()?;

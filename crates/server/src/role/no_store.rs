@@ -99,7 +99,7 @@ impl ClusterView for NoStore {
         }))
     }
 
-    fn change_settings(&self, _: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn change_cluster_settings(&self, _: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
         self.reject_request()
     }
 

@@ -160,35 +160,37 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     ));
 
     let restore_guard = RestoreGuard::new(&replication, &settings, &mut registry);
-    restore_guard.restrict_config(&mut loaded);
+    restore_guard.restrict_config_for_restore_drill(&mut loaded);
     let queue = (flags.data_dir.join("remote-write"), Some(&replication));
     let remote_write = Arc::new(RemoteWriteRole::new(&flags, queue, &clock, &mut registry));
     // Set up remote write now, so that samples that arrive before the configuration is applied are
     // forwarded too.
-    let endpoints = remote_write.prepare_endpoints(&loaded.remote_write).or_else(|error| {
+    let endpoints = remote_write.build_remote_write_transports(&loaded.remote_write).or_else(|error| {
         loaded = start::load_last_good_config(&flags, &web, error)?;
-        restore_guard.restrict_config(&mut loaded);
-        remote_write.prepare_endpoints(&loaded.remote_write).map_err(anyhow::Error::msg)
+        restore_guard.restrict_config_for_restore_drill(&mut loaded);
+        remote_write.build_remote_write_transports(&loaded.remote_write).map_err(anyhow::Error::msg)
     })?;
-    remote_write.apply_endpoints(endpoints).await.map_err(anyhow::Error::msg)?;
-    let sink = remote_write.forwarding_sink(Some(Arc::clone(&ingest) as _), settings.default_tenant.clone());
+    remote_write.activate_remote_write_endpoints(endpoints).await.map_err(anyhow::Error::msg)?;
+    let sink = remote_write
+        .storing_remote_write_sink(Some(Arc::clone(&ingest) as _), settings.default_tenant.clone());
 
     let frontend = Frontend::new(reader, queries, Arc::clone(&clock), &mut registry);
     frontend.set_tenant_limits(&loaded.isobar.limits);
-    replication.set_fragment_runner(Arc::new(query::Leaf::new(frontend.clone())));
+    replication.set_query_fragment_runner(Arc::new(query::Leaf::new(frontend.clone())));
 
-    // The registry is complete only when all components are built. No scrape starts before that.
+    // The metrics registry is complete only when all components are built. No scrape starts before
+    // that.
     let final_registry: Arc<OnceLock<Arc<Registry>>> = Arc::default();
     let options = scrape::Options {
         own_metrics: Some(self_scrape_metrics(&final_registry)),
-        forward: Some(remote_write.forward_only_sink()),
+        forward: Some(remote_write.remote_write_only_sink()),
         tenant: settings.default_tenant.clone(),
         offset_seed: scrape::Options::seed_from_node_name(&replication.node_id().to_string()),
         external_url: scrape_external_url(&flags),
         type_and_unit_labels,
         ..scrape::Options::default()
     };
-    let scrape_sink = restore_guard.wrap_sink(Arc::clone(&ingest) as _);
+    let scrape_sink = restore_guard.wrap_sink_to_detect_new_samples(Arc::clone(&ingest) as _);
     let scraper = Arc::new(scrape::Manager::new(options, scrape_sink, Arc::clone(&clock), &mut registry));
     let scraping = ScrapeCoordination::new(&replication);
     scraper.enable_sharding(Arc::clone(&scraping) as _);
@@ -205,12 +207,15 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         status_outputs,
         &mut registry,
     );
-    let regions = build_regions(&replication, frontend.config(), &settings, &clock, &mut registry);
+    let regions = build_queryable_regions(&replication, frontend.config(), &settings, &clock, &mut registry);
     let cluster = ClusterServices {
         federation: regions.shard_reader(),
         coordinator: replication.coordinator(),
-        clock: replication.agreed_clock(),
-        availability: Availability::start_tracking(&replication, Arc::clone(&notifications)),
+        clock: replication.cluster_wall_clock(),
+        availability: Availability::start_tracking_ingestion_availability(
+            &replication,
+            Arc::clone(&notifications),
+        ),
         restore_guard: Arc::clone(&restore_guard),
         may_alert: config_comparison.watch_alerting_eligibility(),
         suspended: config_comparison.watch_suspended(),
@@ -275,7 +280,7 @@ async fn open_statefulset(flags: &mut ClusterFlags, registry: &mut Registry) -> 
     let Some(set) = StatefulSet::open(options, registry).await? else { return Ok(None) };
 
     flags.bootstrap_expect = set.bootstrap_expect();
-    if set.bootstraps_alone() {
+    if set.is_sole_bootstrap_node() {
         // A node with a join list never bootstraps alone.
         flags.join.clear();
     }
@@ -311,7 +316,7 @@ async fn serve_until_exit(
             () = wait_until_caught_up(replication) => {}
             never = rules.enable_quorum_alert_on_slow_start(&node.current, &node.scraper) => match never {},
         }
-        node.config_comparison.publish_at_startup().await;
+        node.config_comparison.publish_tenancy_settings_at_startup().await;
         node.apply_config_at_startup().await?;
         if tokio::time::timeout(retention::HORIZON_TIMEOUT, horizon_known).await.is_err() {
             tracing::warn!(
@@ -323,15 +328,16 @@ async fn serve_until_exit(
             &retention::requested_retention_settings(flags, &node.current.load()),
             replication,
         );
-        readiness.set_state(ReadyState::Ready);
+        readiness.set_lifecycle_state(ReadyState::Ready);
         let addresses = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
         tracing::info!(address = %first_address, all = %addresses, "ready to serve");
         anyhow::Ok(())
     };
 
     let backup_schedule = || node.current.load().isobar.backup.clone();
-    let resized =
-        OptionFuture::from(node.statefulset.as_ref().map(|set| set.reconcile_periodically(replication)));
+    let resized = OptionFuture::from(
+        node.statefulset.as_ref().map(|set| set.reconcile_members_periodically(replication)),
+    );
     let outcome = tokio::select! {
         Some(()) = resized => Ok(ExitReason::Restart),
         stopped = wait_for_stop(signals, node, &stop) => stopped.map(|()| ExitReason::Stopped),
@@ -340,10 +346,10 @@ async fn serve_until_exit(
             Ok(ExitReason::Restart)
         }
         reason = replication.wait_until_removed() => Err(anyhow::Error::msg(reason)),
-        failed = async { match started.await { Ok(()) => match tokio::join!(node.run_background_tasks(), Box::pin(node.backups.run_backups(backup_schedule))).0 {}, Err(error) => error } } => Err(failed),
+        failed = async { match started.await { Ok(()) => match tokio::join!(node.run_background_tasks(), Box::pin(node.backups.run_scheduled_backup_loop(backup_schedule))).0 {}, Err(error) => error } } => Err(failed),
     };
 
-    readiness.set_state(ReadyState::Stopping);
+    readiness.set_lifecycle_state(ReadyState::Stopping);
     rules.stop_quorum_alert();
     let will_restart = matches!(outcome, Ok(ExitReason::Restart));
     match node.shut_down(server, &drained, will_restart).await {
@@ -442,7 +448,7 @@ async fn wait_for_stop(
 
 /// Builds the set of regions that this node queries. It contains only the local cluster until a
 /// configuration names others.
-fn build_regions(
+fn build_queryable_regions(
     local_cluster: &Arc<Replication>,
     queries: &query::Config,
     settings: &Settings,
@@ -599,7 +605,11 @@ fn replication_config(
 pub(super) fn query_config(flags: &ServeFlags, enabled: features::EnabledFeatures) -> query::Config {
     let sizes = flags.sizes.resolve_sizes();
     query::Config {
-        memory: query::QueryMemory::new(sizes.query_budget, sizes.memory, super::process::purge_unused_pages),
+        memory: query::QueryMemory::new(
+            sizes.query_budget,
+            sizes.memory,
+            super::process::purge_unused_jemalloc_pages,
+        ),
         timeout: Duration::from_millis(flags.query_timeout.0.unsigned_abs()),
         max_concurrency: flags.query_concurrency.max(1),
         max_memory_bytes: flags.query_memory.0,
@@ -682,7 +692,7 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
     ]
     .into_iter()
     .chain(flags.cluster.flag_values())
-    .chain(flags.sizes.resolve_sizes().flag_values())
+    .chain(flags.sizes.resolve_sizes().size_flag_values())
     .map(|(name, value)| (name.to_owned(), value))
     .collect()
 }

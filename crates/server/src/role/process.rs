@@ -40,7 +40,7 @@ pub(super) fn configure_allocators() {
 }
 
 /// Immediately returns to the system the pages that jemalloc retains for reuse.
-pub(super) fn purge_unused_pages() {
+pub(super) fn purge_unused_jemalloc_pages() {
     use std::ptr::null_mut;
 
     // The arena index 4096 is jemalloc's `MALLCTL_ARENAS_ALL`, which selects all arenas.
@@ -122,13 +122,14 @@ struct ProcessStats {
 }
 
 impl ProcessStats {
-    fn read_from_proc() -> Self {
+    fn read_process_stats_from_procfs() -> Self {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let stat = text("/proc/self/stat");
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
         let field = |index: usize| fields.get(index).and_then(|f| f.parse::<u64>().ok()).unwrap_or(0);
 
-        // `stat` counts resident memory in pages, whose size depends on the kernel.
+        // Read the resident memory from `status`, because `stat` counts it in pages, whose size
+        // depends on the kernel.
         let status = text("/proc/self/status");
         let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
         let resident_kib = resident.and_then(|kib| kib.parse::<u64>().ok());
@@ -161,7 +162,7 @@ fn allocated_bytes() -> u64 {
 
 impl Collector for ProcessMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let stats = ProcessStats::read_from_proc();
+        let stats = ProcessStats::read_process_stats_from_procfs();
         let cpu = ConstCounter::new(stats.cpu_seconds);
         cpu.encode(encoder.encode_descriptor(
             "process_cpu",

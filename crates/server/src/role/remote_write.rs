@@ -55,17 +55,17 @@ impl RemoteWriteRole {
         let peer_cluster = cluster.map(|cluster| Arc::new(peers::ClusterPeers::new(cluster)) as _);
 
         // Use the cluster's clock, because nodes compare the times at which they received samples.
-        let queue_clock = cluster.map_or_else(|| Arc::clone(clock), |cluster| cluster.agreed_clock());
+        let queue_clock = cluster.map_or_else(|| Arc::clone(clock), |cluster| cluster.cluster_wall_clock());
         let remote = RemoteWriter::new(limits, peer_cluster, queue_clock, registry);
         if let Some(cluster) = cluster {
-            peers::register_handlers(&cluster.coordinator(), &remote);
+            peers::register_remote_write_rpc_handlers(&cluster.coordinator(), &remote);
         }
         Self { remote, clock: Arc::clone(clock), endpoints: Mutex::default() }
     }
 
     /// Returns a sink that writes to `store` and also forwards the samples of `tenant`. Without a
     /// store it only forwards.
-    pub(super) fn forwarding_sink(
+    pub(super) fn storing_remote_write_sink(
         &self,
         store: Option<Arc<dyn SampleSink>>,
         tenant: TenantId,
@@ -74,13 +74,16 @@ impl RemoteWriteRole {
     }
 
     /// Returns a sink that forwards samples to the remote-write endpoints without storing them.
-    pub(super) fn forward_only_sink(&self) -> Arc<dyn SampleSink> {
+    pub(super) fn remote_write_only_sink(&self) -> Arc<dyn SampleSink> {
         Arc::new(Forwarder(Arc::clone(&self.remote)))
     }
 
     /// Builds the HTTP transports for the remote-write `configs`, reusing those whose configuration
     /// is unchanged. Fails on invalid headers. This call blocks.
-    pub(super) fn prepare_endpoints(&self, configs: &[RemoteWrite]) -> Result<PreparedEndpoints, String> {
+    pub(super) fn build_remote_write_transports(
+        &self,
+        configs: &[RemoteWrite],
+    ) -> Result<PreparedEndpoints, String> {
         let existing = self.endpoints.lock().clone();
         let prepare_endpoint =
             |config: &RemoteWrite| -> Result<(RemoteWrite, Arc<EndpointTransport>), String> {
@@ -100,7 +103,7 @@ impl RemoteWriteRole {
     }
 
     /// Activates the prepared remote-write endpoints, which receive all samples from now on.
-    pub(super) async fn apply_endpoints(
+    pub(super) async fn activate_remote_write_endpoints(
         &self,
         PreparedEndpoints(endpoints): PreparedEndpoints,
     ) -> Result<(), String> {
@@ -153,7 +156,7 @@ impl EndpointTransport {
         })
     }
 
-    fn request_headers(&self, request: &Request) -> Vec<(HeaderName, HeaderValue)> {
+    fn build_request_headers(&self, request: &Request) -> Vec<(HeaderName, HeaderValue)> {
         let Request { version, attempt, .. } = request;
         let content_type = version.content_type();
         let mut headers = vec![
@@ -161,7 +164,7 @@ impl EndpointTransport {
             (CONTENT_TYPE, HeaderValue::from_static(content_type)),
             (
                 HeaderName::from_static("x-prometheus-remote-write-version"),
-                HeaderValue::from_static(version.version_header()),
+                HeaderValue::from_static(version.version_header_value()),
             ),
         ];
 
@@ -188,12 +191,12 @@ impl remote::Transport for EndpointTransport {
             let outbound = OutboundRequest {
                 method: Method::POST,
                 url: &self.url,
-                headers: self.request_headers(&request),
+                headers: self.build_request_headers(&request),
                 body: request.body,
                 response_limit: MAX_RESPONSE_BYTES,
                 timeout: self.timeout,
             };
-            let delivered = self.client.deliver_request(outbound).await;
+            let delivered = self.client.send_request_ignoring_body_errors(outbound).await;
             let (response, credentials) =
                 delivered.map_err(|error| self.redactor.redact_secrets(&error.to_string()))?;
 

@@ -57,7 +57,7 @@ impl RestoreGuard {
         settings: &api::Settings,
         registry: &mut Registry,
     ) -> Arc<Self> {
-        let clock = replication.agreed_clock();
+        let clock = replication.cluster_wall_clock();
         let hold =
             NotificationHold::new(settings.default_tenant.clone(), settings.tenancy_enabled, clock.now_ms());
         let guard = Self {
@@ -93,26 +93,27 @@ impl RestoreGuard {
         self.replication.upgrade()?.restore_mode()
     }
 
-    fn is_drill(&self) -> bool {
+    fn is_restore_drill(&self) -> bool {
         self.restore_mode() == Some(RestoreMode::Drill)
     }
 
     /// Removes remote write and backups from a configuration if this cluster is a restore drill.
-    pub(super) fn restrict_config(&self, loaded: &mut config::LoadedConfig) {
-        if self.is_drill() {
+    pub(super) fn restrict_config_for_restore_drill(&self, loaded: &mut config::LoadedConfig) {
+        if self.is_restore_drill() {
             loaded.remote_write.clear();
             loaded.isobar.backup = None;
         }
     }
 
-    /// Makes the built-in alerting and the notifier for external Alertmanagers hold notifications.
+    /// Makes the built-in Alertmanager and the notifier for external Alertmanagers withhold
+    /// notifications after a restore.
     pub(super) fn install_notification_hold(
         self: &Arc<Self>,
         alerting: &alert::Alerting,
         external: &Alertmanagers,
     ) {
         let guard = Arc::clone(self);
-        alerting.set_hold_predicate(Arc::new(move |alert, now| {
+        alerting.set_notification_hold_predicate(Arc::new(move |alert, now| {
             guard.should_hold_notification(&AlertFacts {
                 labels: &alert.labels,
                 owner: alert.owner.as_deref(),
@@ -124,7 +125,7 @@ impl RestoreGuard {
         }));
 
         let guard = Arc::clone(self);
-        external.set_hold_back_predicate(Arc::new(move |alert| {
+        external.set_alert_hold_back_predicate(Arc::new(move |alert| {
             let is_held = guard.should_hold_notification(&AlertFacts {
                 labels: &alert.labels,
                 owner: alert.owner.as_ref().map(TenantId::as_str),
@@ -167,7 +168,7 @@ impl RestoreGuard {
         loop {
             let mode = self.restore_mode();
             let note = mode.map(|mode| if mode == RestoreMode::Drill { DRILL_BANNER } else { HOLD_BANNER });
-            if replication.set_status_note("restore", note) {
+            if replication.set_cluster_status_note("restore", note) {
                 tracing::warn!("{}", note.unwrap_or("notifications are no longer held after the restore"));
             }
             banners.replace_banners_of_topic(
@@ -175,18 +176,20 @@ impl RestoreGuard {
                 note.into_iter().map(str::to_owned).collect(),
                 self.clock.now_ms(),
             );
-            self.drill.set(self.is_drill().into());
+            self.drill.set(self.is_restore_drill().into());
 
             if mode != Some(RestoreMode::Hold) {
                 self.held_tenants.clear();
-            } else if let Err(error) = self.update_notification_hold(replication, evaluates_rules).await {
+            } else if let Err(error) =
+                self.update_tenants_with_held_notifications(replication, evaluates_rules).await
+            {
                 tracing::warn!(%error, "failed to update which tenants' notifications are held; will retry");
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    async fn update_notification_hold(
+    async fn update_tenants_with_held_notifications(
         &self,
         replication: &Arc<Replication>,
         may_end: bool,
@@ -228,7 +231,7 @@ impl RestoreGuard {
             && self.hold.read().can_release_all_notifications(now)
         {
             let off = vec![(RestoreMode::SETTING.to_owned(), "off".to_owned())];
-            Operator(Arc::clone(replication)).change_settings(off).await?;
+            Operator(Arc::clone(replication)).change_cluster_settings(off).await?;
         }
         Ok(())
     }

@@ -106,12 +106,12 @@ struct RuleConfig {
 
 impl RunningGroups {
     /// Passes the current groups, from files and stored, to the rule manager.
-    async fn apply_groups(&self, config: &mut RuleConfig) {
-        let aliases = self.record_file_aliases(config).await;
-        let sources = aliases.file_identities(&config.files);
+    async fn load_groups_into_rule_manager(&self, config: &mut RuleConfig) {
+        let aliases = self.register_rule_file_aliases(config).await;
+        let sources = aliases.cluster_wide_rule_file_names(&config.files);
         let with_identity = |group: &Group| {
             let source = sources.get(group.file.as_str()).unwrap_or(&group.file).clone();
-            group.clone().with_source(source)
+            group.clone().with_rule_file_id(source)
         };
         let mut groups: Vec<Group> = config.groups.iter().map(with_identity).collect();
 
@@ -135,26 +135,26 @@ impl RunningGroups {
         groups.extend(stored.into_iter().map(|mut group| {
             group.is_from_api = true;
             if group.tenant == self.tenant {
-                group.source = aliases.namespace_identity(&group.file);
+                group.source = aliases.cluster_wide_namespace_name(&group.file);
             }
             group
         }));
 
         self.restore_guard.set_rules(&groups, config.scrape_interval, is_complete);
-        self.manager.set_selective_retention(config.has_selective_retention);
-        self.manager.apply_groups(groups, config.template_env.clone()).await;
+        self.manager.set_has_per_series_retention(config.has_selective_retention);
+        self.manager.replace_running_rule_groups(groups, config.template_env.clone()).await;
     }
 
     /// Registers this node's rule files in the coordination store, and returns the cluster-wide
     /// names of all rule files. Without a quorum, a new file keeps the path as this node's
     /// configuration spells it.
-    async fn record_file_aliases(&self, config: &mut RuleConfig) -> RuleFileAliases {
+    async fn register_rule_file_aliases(&self, config: &mut RuleConfig) -> RuleFileAliases {
         let (tries, retry_delay) = RECORD_TRIES;
         let deadline = tokio::time::Instant::now() + RECORD_TIMEOUT;
         let mut aliases = RuleFileAliases::default();
 
         for _ in 0..tries {
-            match file_aliases::record_files(&self.coordinator, &config.files).await {
+            match file_aliases::register_rule_file_aliases(&self.coordinator, &config.files).await {
                 Ok(recorded) => (aliases, config.is_recorded) = recorded,
                 Err(error) => tracing::error!(%error, "failed to read the identities of rule files"),
             }
@@ -168,8 +168,8 @@ impl RunningGroups {
 
     /// Reapplies the rule groups whenever any node changes the stored groups or the cluster-wide
     /// names of rule files, until this node stops.
-    async fn reapply_groups_on_change(running: std::sync::Weak<Self>, coordinator: Coordinator) {
-        let mut changes = coordinator.watch_changes();
+    async fn reload_rule_groups_on_change(running: std::sync::Weak<Self>, coordinator: Coordinator) {
+        let mut changes = coordinator.watch_coordination_store_changes();
         let mut applied_version = None;
         while changes.changed().await.is_ok()
             && let Some(running) = running.upgrade()
@@ -181,7 +181,7 @@ impl RunningGroups {
             if let Some(config) = &mut *running.config.lock().await
                 && (version != applied_version || !config.is_recorded)
             {
-                running.apply_groups(config).await;
+                running.load_groups_into_rule_manager(config).await;
                 applied_version = version;
             }
         }
@@ -240,7 +240,7 @@ impl Rules {
         let limits =
             ruler::notifier::Limits { queue_capacity: flags.alert_queue, max_batch_size: flags.alert_batch };
         let external_alertmanagers = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
-        restore_guard.install_notification_hold(&alerting.api_handle(), &external_alertmanagers);
+        restore_guard.install_notification_hold(&alerting.alerting_api_handle(), &external_alertmanagers);
         quorum_alert::start_quorum_watcher(
             &alerting,
             &external_alertmanagers,
@@ -282,7 +282,7 @@ impl Rules {
 
         let global_groups = Arc::new(GlobalGroups::new(&running.manager));
         alerting.start_region_sync(federation, Arc::clone(&global_groups), registry);
-        tokio::spawn(RunningGroups::reapply_groups_on_change(Arc::downgrade(&running), coordinator));
+        tokio::spawn(RunningGroups::reload_rule_groups_on_change(Arc::downgrade(&running), coordinator));
 
         let config_dir =
             flags.config_path().as_deref().and_then(Path::parent).map(Path::to_owned).unwrap_or_default();
@@ -307,12 +307,12 @@ impl Rules {
     }
 
     /// Returns the handles through which the API reads and changes rules and alerting state.
-    pub(super) fn api_handles(&self) -> api::Rules {
+    pub(super) fn rule_and_alerting_api_handles(&self) -> api::Rules {
         let external_alertmanagers = Arc::clone(&self.external_alertmanagers);
         api::Rules {
             rules: Arc::clone(&self.running.manager),
             store: Arc::new(self.running.stored.clone()),
-            alerting: self.alerting.api_handle(),
+            alerting: self.alerting.alerting_api_handle(),
             configs: self.alerting.tenant_config_store(),
             alertmanagers: Arc::new(move || external_alertmanagers.active_and_dropped_urls()),
             lease_holder: self.alerting.lease_holder_client(),
@@ -320,9 +320,9 @@ impl Rules {
     }
 
     /// Returns the settings in the active Alertmanager file that have no effect yet.
-    pub(super) fn inactive_settings(&self) -> Vec<String> {
+    pub(super) fn settings_without_effect(&self) -> Vec<String> {
         self.alerting
-            .api_handle()
+            .alerting_api_handle()
             .inactive_settings()
             .iter()
             .map(|setting| format!("{setting} (alertmanager file)"))
@@ -336,7 +336,10 @@ impl Rules {
 
     /// Reads and validates the rule and alerting files that a configuration refers to. The error
     /// lists all problems found. Performs blocking I/O.
-    pub(super) fn prepare_config(&self, loaded: &LoadedConfig) -> Result<PreparedRules, String> {
+    pub(super) fn load_rule_and_alerting_config(
+        &self,
+        loaded: &LoadedConfig,
+    ) -> Result<PreparedRules, String> {
         let (mut files, mut groups) = loaded.load_rules(&self.options)?;
         let global = &loaded.global;
         let defaults = loaded.rule_group_defaults();
@@ -353,8 +356,8 @@ impl Rules {
         let groups = groups.into_iter().map(|group| Ok(group.with_tenant(self.tenant.clone())));
         let groups = groups.chain(aggregations).collect::<Result<_, _>>()?;
 
-        let notifier = self.external_alertmanagers.prepare_config(&loaded.alerting)?;
-        let alerting = self.alerting.prepare_config(loaded)?;
+        let notifier = self.external_alertmanagers.validate_config_and_build_clients(&loaded.alerting)?;
+        let alerting = self.alerting.load_and_validate_alertmanager_config(loaded)?;
         let external_labels = Labels::from_pairs(global.external_labels.iter()).unwrap_or_default();
         let template_env = TemplateEnvironment {
             external_url: self.external_url.clone(),
@@ -362,7 +365,7 @@ impl Rules {
             format_histogram: Some(ruler::unit::histogram_literal),
         };
 
-        let generated = loaded.rule_texts.iter().map(|(title, _)| RuleFile::from_title(title));
+        let generated = loaded.rule_texts.iter().map(|(title, _)| RuleFile::without_file_on_disk(title));
         let files =
             files.iter().map(|file| RuleFile::from_path(file, &self.config_dir)).chain(generated).collect();
         let retention_rules = loaded.isobar.retention_rules(&self.tenant);
@@ -381,7 +384,8 @@ impl Rules {
         })
     }
 
-    /// Activates a rule and alerting configuration that `prepare_config` has validated.
+    /// Activates a rule and alerting configuration that `load_rule_and_alerting_config` has
+    /// validated.
     pub(super) async fn apply_config(&self, prepared: PreparedRules, scraper: &scrape::Manager) {
         // Configure the destinations of alerts before the rules that produce them.
         self.external_alertmanagers.apply_config(prepared.notifier, scraper.discovery_context());
@@ -389,23 +393,23 @@ impl Rules {
         self.running.stored.limits.store(Arc::clone(&prepared.alerting.limits));
 
         let global = prepared.config.groups.iter().filter(|group| group.scope != RuleScope::Local);
-        self.global_groups.set_groups(global.clone().cloned().collect());
+        self.global_groups.set_global_alerting_rule_groups(global.clone().cloned().collect());
         let alerts = global.flat_map(|group| group.rules.iter()).filter(|rule| rule.is_alerting());
         self.alerting.set_global_alert_names(alerts.map(|rule| rule.name.clone()).collect());
         self.alerting.apply_config(prepared.alerting);
 
         let mut config = self.running.config.lock().await;
-        self.running.apply_groups(config.insert(prepared.config)).await;
+        self.running.load_groups_into_rule_manager(config.insert(prepared.config)).await;
         drop(config);
         if self.evaluates_rules {
-            self.coordination.join_evaluators(&self.running.manager);
+            self.coordination.register_as_rule_evaluator(&self.running.manager);
         }
     }
 
     /// Applies the active configuration again, after rule files were suspended or resumed.
     pub(super) async fn reapply_config(&self) {
         if let Some(config) = &mut *self.running.config.lock().await {
-            self.running.apply_groups(config).await;
+            self.running.load_groups_into_rule_manager(config).await;
         }
     }
 
@@ -415,7 +419,7 @@ impl Rules {
         // Deregister as a rule evaluator only after the rules have stopped, so that other nodes
         // continue from the completed evaluations.
         tokio::join!(
-            self.coordination.leave_evaluators(),
+            self.coordination.deregister_as_rule_evaluator(),
             self.external_alertmanagers.shutdown(),
             self.alerting.shutdown()
         );

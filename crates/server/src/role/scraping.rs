@@ -23,34 +23,35 @@ pub(super) struct ScrapeCoordination {
     replication: Arc<Replication>,
     coordinator: Coordinator,
     peers: watch::Receiver<Vec<Participant>>,
-    /// The state of the scrape lease; set once this node has joined.
+    /// The state of the lease whose holder assigns scrape targets; set once this node has joined
+    /// distributed scraping.
     lease: OnceLock<watch::Receiver<Option<Lease>>>,
 }
 
 impl ScrapeCoordination {
     /// Creates the scraper's client of the coordination store. This node takes no part in
-    /// distributed scraping until `join_scrapers` is called.
+    /// distributed scraping until `join_distributed_scraping` is called.
     pub(super) fn new(replication: &Arc<Replication>) -> Arc<Self> {
         let coordinator = replication.coordinator();
-        let peers = coordinator.watch_participants(LEASE_NAME);
+        let peers = coordinator.watch_lease_participants(LEASE_NAME);
         Arc::new(Self { replication: Arc::clone(replication), coordinator, peers, lease: OnceLock::new() })
     }
 
     /// Registers this node as a participant in scraping. `scraper` responds to the requests of
     /// other nodes.
-    pub(super) fn join_scrapers(&self, scraper: &Arc<scrape::Manager>) {
+    pub(super) fn join_distributed_scraping(&self, scraper: &Arc<scrape::Manager>) {
         self.lease.get_or_init(|| {
             self.coordinator.register_handler(LEASE_NAME, Arc::new(ScrapeResponder(Arc::downgrade(scraper))));
-            self.coordinator.offer_lease(LEASE_NAME)
+            self.coordinator.offer_to_hold_lease(LEASE_NAME)
         });
     }
 
-    fn current_lease(&self) -> Option<Lease> {
+    fn held_target_assignment_lease(&self) -> Option<Lease> {
         self.lease.get()?.borrow().clone()
     }
 }
 
-fn prefixed_key(name: &str) -> Vec<u8> {
+fn scrape_coordination_key(name: &str) -> Vec<u8> {
     format!("{PREFIX}{name}").into_bytes()
 }
 
@@ -74,23 +75,23 @@ impl scrape::CoordinationStore for ScrapeCoordination {
         self.replication.member_names()
     }
 
-    fn assigner_node(&self) -> Option<NodeId> {
+    fn target_assigner_node(&self) -> Option<NodeId> {
         self.coordinator.lease_holder(LEASE_NAME)
     }
 
-    fn is_assigner(&self) -> bool {
-        self.current_lease().is_some()
+    fn is_target_assigner(&self) -> bool {
+        self.held_target_assignment_lease().is_some()
     }
 
-    fn read_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let pairs = self.coordinator.scan_prefix(&prefixed_key(prefix))?;
+    fn read_keys_with_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+        let pairs = self.coordinator.scan_prefix(&scrape_coordination_key(prefix))?;
         let name = |key: Vec<u8>| String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
         Ok(pairs.into_iter().map(|(key, value)| (name(key), value)).collect())
     }
 
-    fn write_node_key(&self, name: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn write_key_owned_by_node(&self, name: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
-            let key = prefixed_key(&name);
+            let key = scrape_coordination_key(&name);
             let before = self.coordinator.get(&key)?;
             let is_applied = self
                 .coordinator
@@ -107,30 +108,28 @@ impl scrape::CoordinationStore for ScrapeCoordination {
         before: Option<Vec<u8>>,
         value: Vec<u8>,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
-        Box::pin(
-            self.coordinator.compare_and_set(
-                vec![(prefixed_key(&name), before)],
-                vec![(prefixed_key(&name), Some(value))],
-            ),
-        )
+        Box::pin(self.coordinator.compare_and_set(
+            vec![(scrape_coordination_key(&name), before)],
+            vec![(scrape_coordination_key(&name), Some(value))],
+        ))
     }
 
     fn subscribe_changes(&self) -> watch::Receiver<u64> {
-        self.coordinator.watch_changes()
+        self.coordinator.watch_coordination_store_changes()
     }
 
-    fn install_fence<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>> {
-        Box::pin(self.replication.fence_buckets(fence))
+    fn fence_former_scrapers<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(self.replication.fence_former_scrape_owners(fence))
     }
 
     fn send_request(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.coordinator.request_node(node, LEASE_NAME, request))
+        Box::pin(self.coordinator.send_request_to_node(node, LEASE_NAME, request))
     }
 
-    fn announce_leave(&self) -> BoxFuture<'_, ()> {
+    fn announce_scraping_stopped(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.lease.get().is_some()
-                && let Err(error) = self.coordinator.withdraw_offer(LEASE_NAME).await
+                && let Err(error) = self.coordinator.withdraw_lease_offer(LEASE_NAME).await
             {
                 tracing::info!(%error, "failed to hand over scrape targets; other nodes take them over once this node is unreachable");
             }

@@ -35,7 +35,7 @@ pub(super) trait Mode: Send + Sync + 'static {
         reload_web: impl FnOnce() -> Result<(), String> + Send,
     ) -> impl Future<Output = Result<(), String>> + Send;
 
-    fn operator_watcher(&self) -> Option<&Operator> {
+    fn kubernetes_object_watcher(&self) -> Option<&Operator> {
         None
     }
 }
@@ -48,7 +48,7 @@ pub(super) struct Components {
     pub(super) sink: Arc<dyn SampleSink>,
     pub(super) scraper: Arc<scrape::Manager>,
     pub(super) registry: Registry,
-    /// A cell that is set to the registry once all metrics are registered.
+    /// A cell that receives the metrics registry once all metrics are registered.
     pub(super) final_registry: Arc<OnceLock<Arc<Registry>>>,
     pub(super) clock: Arc<dyn Clock>,
 }
@@ -69,7 +69,7 @@ impl<M: Mode> Standalone<M> {
     async fn reload_config(&self) -> Result<(), String> {
         let outcome = self.load_and_apply_config().await;
         self.reload_state.record_reload_outcome(&outcome, self.clock.now_ms());
-        self.notifications.set_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
+        self.notifications.set_banner_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
         match &outcome {
             Ok(()) => tracing::info!("configuration loaded"),
             Err(error) => {
@@ -116,7 +116,7 @@ impl<M: Mode> Standalone<M> {
         };
         let objects = OptionFuture::from(
             self.mode
-                .operator_watcher()
+                .kubernetes_object_watcher()
                 .map(|operator| operator.watch_objects_and_report_rejections(|| self.reload_config())),
         );
 
@@ -171,7 +171,7 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         cardinality: None,
         import_space: None,
         local_frontend: frontend.clone(),
-        frontend: frontend.with_reader(Arc::clone(&federation) as _),
+        frontend: frontend.with_shard_reader(Arc::clone(&federation) as _),
         federation,
         sink,
         targets: Arc::clone(&scraper) as _,
@@ -184,13 +184,13 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         settings,
         build: super::build_info(),
         flags: flag_values(&flags),
-        inactive_settings: config_reader(&running, |loaded| loaded.inactive_keys.clone()),
-        config_text: config_reader(&running, |loaded| loaded.to_yaml().to_owned()),
+        inactive_settings: build_active_config_callback(&running, |loaded| loaded.inactive_keys.clone()),
+        config_text: build_active_config_callback(&running, |loaded| loaded.to_yaml().to_owned()),
         pool_config: {
             let running = Arc::clone(&running);
-            Arc::new(move |pool| running.current.load().job_yaml(pool).map(str::to_owned))
+            Arc::new(move |pool| running.current.load().scrape_job_yaml(pool).map(str::to_owned))
         },
-        external_labels: config_reader(&running, external_labels),
+        external_labels: build_active_config_callback(&running, external_labels),
         web: Arc::clone(&web),
         notifications: Arc::clone(&running.notifications),
         read_permits: start::remote_read_permits(&flags),
@@ -200,11 +200,13 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         recent_queries: Arc::default(),
         recover: None,
         usage: None,
-        ui: Some(super::ui::new_ui_source(config_reader(&running, |loaded| loaded.isobar.ui.clone()))),
+        ui: Some(super::ui::new_web_ui_content_provider(build_active_config_callback(&running, |loaded| {
+            loaded.isobar.ui.clone()
+        }))),
         otlp_settings: {
             let type_and_unit_labels = enabled.engine.type_and_unit_labels;
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
-            config_reader(&running, move |loaded| {
+            build_active_config_callback(&running, move |loaded| {
                 let otlp = loaded.otlp.clone();
                 Arc::new(api::OtlpSettings { lookback, type_and_unit_labels, delta_mode, ..otlp })
             })
@@ -240,18 +242,18 @@ pub(super) async fn serve_until_stopped<M: Mode>(
     running.reload_config().await.map_err(anyhow::Error::msg)?;
     let drained = CancellationToken::new();
     let server = start::spawn_http_server(listeners, state, metrics, &flags, &web, &drained);
-    readiness.set_state(ReadyState::Ready);
+    readiness.set_lifecycle_state(ReadyState::Ready);
     systemd::notify_service_manager("READY=1");
     let addresses = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>();
     tracing::info!(address = %addresses.first().map_or("", String::as_str), all = %addresses.join(","), "ready to serve in {} mode", M::NAME);
     running.reload_until_stopped(signals, &stop, initial_fingerprint).await;
 
     tracing::info!("stopping: no new scrapes and requests");
-    readiness.set_state(ReadyState::Stopping);
+    readiness.set_lifecycle_state(ReadyState::Stopping);
     systemd::notify_service_manager("STOPPING=1");
-    running.notifications.set_active(STOPPING, true, clock.now_ms());
+    running.notifications.set_banner_active(STOPPING, true, clock.now_ms());
     scraper.shutdown().await;
-    running.notifications.close_streams();
+    running.notifications.close_notification_streams();
     drained.cancel();
     server.await.context("the HTTP server")?.context("the HTTP server")?;
 
@@ -259,7 +261,7 @@ pub(super) async fn serve_until_stopped<M: Mode>(
 }
 
 /// Returns a callback that applies `read` to the active configuration.
-fn config_reader<T>(
+fn build_active_config_callback<T>(
     running: &Arc<Standalone<impl Mode>>,
     read: impl Fn(&LoadedConfig) -> T + Send + Sync + 'static,
 ) -> Arc<dyn Fn() -> T + Send + Sync> {

@@ -179,7 +179,7 @@ pub(super) fn remote_read_permits(flags: &ServeFlags) -> api::ReadPermits {
 
 /// Merges the Prometheus Operator objects that `operator` has read into `loaded`. An invalid object
 /// is skipped and logged.
-pub(super) fn merge_operator_objects(
+pub(super) fn merge_prometheus_operator_objects(
     operator: &operator::Operator,
     loaded: &mut LoadedConfig,
     options: &promql::ParseOptions,
@@ -187,7 +187,7 @@ pub(super) fn merge_operator_objects(
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
     let config = loaded.isobar.operator.clone();
-    operator.merge_objects(config.as_ref(), |title, converted, access| {
-        loaded.add_operator_object(title, converted, access, options, &env)
+    operator.merge_operator_objects_into_config(config.as_ref(), |title, converted, access| {
+        loaded.add_prometheus_operator_object(title, converted, access, options, &env)
     });
 }

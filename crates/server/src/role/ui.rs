@@ -21,7 +21,9 @@ struct Ui {
     config_map_cache: Mutex<Option<(Instant, Vec<DashboardFile>)>>,
 }
 
-pub(super) fn new_ui_source(config: Arc<dyn Fn() -> UiConfig + Send + Sync>) -> Arc<dyn UiSource> {
+pub(super) fn new_web_ui_content_provider(
+    config: Arc<dyn Fn() -> UiConfig + Send + Sync>,
+) -> Arc<dyn UiSource> {
     Arc::new(Ui { config, config_map_cache: Mutex::default() })
 }
 

@@ -22,8 +22,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 200;
 #[derive(Debug)]
 pub(crate) struct LoadedIndex {
     pub(crate) index: SealedIndex<Vec<u8>>,
-    /// The location of each series, by ordinal. Empty for a day file, whose series table is read in
-    /// pages.
+    /// Where the samples of each series are stored, by the series' ordinal in the label index.
+    /// Empty for a day file, whose series table is read piece by piece instead.
     pub(crate) locations: Vec<SeriesLocation>,
 }
 
@@ -113,7 +113,7 @@ impl DayCache {
     }
 
     /// Evicts everything that is cached for the given day files or indexes, which no longer exist.
-    pub(crate) fn evict_entries_of_owners(&self, owners: &[u128]) {
+    pub(crate) fn evict_cached_day_files_and_indexes(&self, owners: &[u128]) {
         for cache in [&self.indexes, &self.blocks].into_iter().filter(|_| !owners.is_empty()) {
             cache.parts.retain(|(owner, _), _| !owners.contains(owner));
         }

@@ -84,8 +84,8 @@ impl RecordBlock {
     }
 }
 
-/// An entry of the series table, which is ordered by source and slot. Its position is the series'
-/// ordinal in the label index.
+/// An entry of a day file's series table, which is ordered by source (a target's series) and slot
+/// (the index within it). The entry's position is the series' ordinal in the label index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TableEntry {
     pub(super) location: SeriesLocation,
@@ -140,8 +140,8 @@ pub(super) struct FileDirectory {
     /// at which it ends.
     pub(super) block_ends: Vec<(u32, u64)>,
     pub(super) n_series: u32,
-    /// For each page of the series table, the source and slot of its first series, and the number
-    /// of the record that holds the page.
+    /// For each page of the series table, the source (a target's series) and slot (the index within
+    /// it) of its first series, and the number of the record that holds the page.
     pub(super) pages: Vec<((u32, u32), u32)>,
     /// The tenants that have series in the day file, in ascending order of their numbers.
     pub(super) tenants: Vec<TenantEntry>,
@@ -154,7 +154,10 @@ impl FileDirectory {
     }
 
     /// Returns the range of record numbers and the byte range of a block.
-    pub(super) fn block_ranges(&self, block_index: usize) -> Option<(Range<u32>, Range<u64>)> {
+    pub(super) fn record_and_byte_ranges_of_block(
+        &self,
+        block_index: usize,
+    ) -> Option<(Range<u32>, Range<u64>)> {
         let end = self.block_ends.get(block_index)?;
         let start = block_index.checked_sub(1).map_or((0, 0), |before| self.block_ends[before]);
         Some((start.0..end.0, start.1..end.1))
@@ -170,7 +173,7 @@ impl FileDirectory {
         put_signed_varint(&mut out, self.day);
 
         put_varint(&mut out, self.block_ends.len() as u64);
-        for (records, bytes) in (0..).map_while(|at| self.block_ranges(at)) {
+        for (records, bytes) in (0..).map_while(|at| self.record_and_byte_ranges_of_block(at)) {
             put_varint(&mut out, records.len() as u64);
             put_varint(&mut out, bytes.end - bytes.start);
         }

@@ -21,7 +21,7 @@ const DIRECTORY_KEY: u64 = u64::MAX;
 const MAX_READAHEAD_BLOCKS: usize = 16;
 
 impl DayFile {
-    fn read_directory(&self) -> Result<FileDirectory, StorageError> {
+    fn read_block_directory(&self) -> Result<FileDirectory, StorageError> {
         let end = self.record.id.size.saturating_sub(TRAILER_BYTES as u64);
         let offset = layout::decode_trailer(&self.read_at(end, TRAILER_BYTES, 0)?)
             .map_err(|error| self.report_corruption(&error))?;
@@ -30,9 +30,9 @@ impl DayFile {
             .map_err(|error| self.report_corruption(&format!("directory: {error}")))
     }
 
-    fn load_directory(&self) -> Result<Arc<FileDirectory>, StorageError> {
+    fn get_or_load_block_directory(&self) -> Result<Arc<FileDirectory>, StorageError> {
         self.shard.cache.indexes.get_or_load((self.record.id.hash, DIRECTORY_KEY), || {
-            let directory = self.read_directory()?;
+            let directory = self.read_block_directory()?;
             if (directory.shard, directory.day) != (self.shard.shard.0, self.day) {
                 return Err(self.report_corruption(&"it belongs to another shard or day"));
             }
@@ -46,10 +46,12 @@ impl DayFile {
         directory: &FileDirectory,
         block: usize,
     ) -> Result<(Range<u32>, Range<u64>), StorageError> {
-        directory.block_ranges(block).ok_or_else(|| self.report_corruption(&"a record is missing"))
+        directory
+            .record_and_byte_ranges_of_block(block)
+            .ok_or_else(|| self.report_corruption(&"a record is missing"))
     }
 
-    /// Reads a block, and requests readahead of the next `readahead_blocks` blocks.
+    /// Reads a block of the day file, and requests readahead of the next `readahead_blocks` blocks.
     fn read_block(
         &self,
         directory: &FileDirectory,
@@ -57,14 +59,19 @@ impl DayFile {
         readahead_blocks: usize,
     ) -> Result<RecordBlock, StorageError> {
         let (records, Range { start, end }) = self.locate_block(directory, block_index)?;
-        let readahead_bytes =
-            directory.block_ranges(block_index + readahead_blocks).map_or(0, |(_, bytes)| bytes.end - end);
+        let readahead_bytes = directory
+            .record_and_byte_ranges_of_block(block_index + readahead_blocks)
+            .map_or(0, |(_, bytes)| bytes.end - end);
         RecordBlock::decode(&self.read_at(start, (end - start) as usize, readahead_bytes)?, records)
             .map_err(|error| self.report_corruption(&format!("block at offset {start}: {error}")))
     }
 
     /// Reads a record that has a block of the day file to itself.
-    fn read_record(&self, directory: &FileDirectory, record: u32) -> Result<Vec<u8>, StorageError> {
+    fn read_single_record_block(
+        &self,
+        directory: &FileDirectory,
+        record: u32,
+    ) -> Result<Vec<u8>, StorageError> {
         Ok(self
             .read_block(directory, directory.block_index_of(record), 0)?
             .get(record)
@@ -74,22 +81,22 @@ impl DayFile {
 
     /// Returns the numbers of the tenants that have series in the file.
     pub(crate) fn tenant_numbers(&self) -> Result<Vec<u32>, StorageError> {
-        Ok(self.load_directory()?.tenants.iter().map(|tenant| tenant.number).collect())
+        Ok(self.get_or_load_block_directory()?.tenants.iter().map(|tenant| tenant.number).collect())
     }
 
     /// Returns the timestamp of a tenant's oldest sample.
     pub(crate) fn min_time(&self, tenant: u32) -> Result<Option<i64>, StorageError> {
-        Ok(self.load_directory()?.find_tenant(tenant).map(|tenant| tenant.min_time))
+        Ok(self.get_or_load_block_directory()?.find_tenant(tenant).map(|tenant| tenant.min_time))
     }
 
     /// Loads the label index of a tenant. Returns `None` if the tenant has no series in the file.
     pub(crate) fn load_index(&self, tenant: u32) -> Result<Option<Arc<LoadedIndex>>, StorageError> {
-        let directory = self.load_directory()?;
+        let directory = self.get_or_load_block_directory()?;
         let Some(record) = directory.find_tenant(tenant).map(|tenant| tenant.index_record) else {
             return Ok(None);
         };
         let load = || {
-            let index = SealedIndex::open(self.read_record(&directory, record)?)
+            let index = SealedIndex::open(self.read_single_record_block(&directory, record)?)
                 .map_err(|error| self.report_corruption(&error))?;
             Ok(LoadedIndex { index, locations: Vec::new() }.with_memory_size())
         };
@@ -98,8 +105,12 @@ impl DayFile {
 
     /// Reads up to `len` bytes at `offset`, verifying the checksums of all blocks that they
     /// overlap.
-    pub(crate) fn read_verified(&self, offset: u64, len: u64) -> Result<Vec<u8>, StorageError> {
-        let directory = self.load_directory()?;
+    pub(crate) fn read_checksum_verified_bytes(
+        &self,
+        offset: u64,
+        len: u64,
+    ) -> Result<Vec<u8>, StorageError> {
+        let directory = self.get_or_load_block_directory()?;
         let size = self.record.id.size;
         let (offset, until) = (offset.min(size), offset.saturating_add(len).min(size));
 
@@ -137,7 +148,8 @@ impl DayFile {
 #[derive(Debug, Default)]
 struct BlockCursor {
     block: Option<Arc<RecordBlock>>,
-    /// The run of consecutively read blocks that ends with `block`.
+    /// The indexes of the day file blocks that were read consecutively, up to and including
+    /// `block`.
     sequential_run: Range<usize>,
     /// The index of the first block that has not been requested from the disk yet, by a read or by
     /// readahead.
@@ -145,7 +157,7 @@ struct BlockCursor {
 }
 
 impl BlockCursor {
-    fn read_record(
+    fn read_day_file_record(
         &mut self,
         file: &DayFile,
         directory: &FileDirectory,
@@ -177,8 +189,8 @@ impl BlockCursor {
     }
 }
 
-/// Reads series from a day file. It is fastest if they are requested in the order of source and
-/// slot.
+/// Reads series from a day file. It is fastest if they are requested in storage order: by source
+/// (the series of one target), then by slot (the index within the source).
 #[derive(Debug)]
 pub(crate) struct DayReader {
     pub(crate) file: Arc<DayFile>,
@@ -187,7 +199,8 @@ pub(crate) struct DayReader {
     /// A range of series locations that the day file is known not to contain. It saves lookups,
     /// because under churn most series of a long query are absent from most days.
     absent: Range<SeriesLocation>,
-    /// The position in the current page of the series table that follows the last series found.
+    /// The position after the last series found, within the loaded page of the day file's series
+    /// table. The next lookup tries it first.
     next_position: usize,
     series_cursor: BlockCursor,
     timeline_cursor: BlockCursor,
@@ -202,7 +215,7 @@ impl DayReader {
     pub(crate) fn new(file: &Arc<DayFile>) -> Result<Self, StorageError> {
         Ok(Self {
             file: Arc::clone(file),
-            directory: file.load_directory()?,
+            directory: file.get_or_load_block_directory()?,
             page: None,
             absent: Range::default(),
             next_position: 0,
@@ -217,13 +230,14 @@ impl DayReader {
         self.directory.n_series
     }
 
-    fn load_table_page(&mut self, page_index: usize) -> Result<&[TableEntry], StorageError> {
+    fn load_series_table_page(&mut self, page_index: usize) -> Result<&[TableEntry], StorageError> {
         let Self { file, directory, page, .. } = self;
         if page.as_ref().is_none_or(|(loaded_index, _)| *loaded_index != page_index) {
             let Some((_, record)) = directory.pages.get(page_index).copied() else { return Ok(&[]) };
             let entries =
                 file.shard.cache.blocks.get_or_load((file.record.id.hash, record.into()), || {
-                    let entries = layout::decode_table_page(&file.read_record(directory, record)?);
+                    let entries =
+                        layout::decode_table_page(&file.read_single_record_block(directory, record)?);
                     let entries = entries.map_err(|error| file.report_corruption(&error))?;
                     let bytes = size_of_val(&*entries);
                     Ok((entries, bytes))
@@ -233,16 +247,16 @@ impl DayReader {
         Ok(page.as_ref().map_or(&[], |(_, entries)| entries))
     }
 
-    /// Returns the location of the series that has `ordinal` in a label index.
-    pub(crate) fn location_of_ordinal(&mut self, ordinal: u32) -> Result<SeriesLocation, StorageError> {
+    /// Returns the storage location of the series whose number in the label index is `ordinal`.
+    pub(crate) fn locate_series_by_ordinal(&mut self, ordinal: u32) -> Result<SeriesLocation, StorageError> {
         let entry = self
-            .load_table_page(ordinal as usize / PAGE_SERIES)?
+            .load_series_table_page(ordinal as usize / PAGE_SERIES)?
             .get(ordinal as usize % PAGE_SERIES)
             .copied();
         Ok(entry.ok_or_else(|| self.file.report_corruption(&"a series is missing from its table"))?.location)
     }
 
-    fn find_record(&mut self, location: SeriesLocation) -> Result<Option<u32>, StorageError> {
+    fn find_series_record_number(&mut self, location: SeriesLocation) -> Result<Option<u32>, StorageError> {
         if self.absent.contains(&location) {
             return Ok(None);
         }
@@ -251,7 +265,7 @@ impl DayReader {
         let next_page = pages.partition_point(|(first, _)| *first <= (location.0, location.1)).max(1);
         let end = pages.get(next_page).map_or((u32::MAX, 0, 0), |((source, slot), _)| (*source, *slot, 0));
         let next_position = self.next_position;
-        let page = self.load_table_page(next_page - 1)?;
+        let page = self.load_series_table_page(next_page - 1)?;
         let is_at_next_position = page.get(next_position).is_some_and(|entry| entry.location == location);
         let position = if is_at_next_position {
             next_position
@@ -270,9 +284,10 @@ impl DayReader {
     }
 
     /// Returns a series' share of the compressed size of its block, in bytes.
-    pub(crate) fn stored_bytes(&mut self, location: SeriesLocation) -> Result<u64, StorageError> {
-        let Some(record) = self.find_record(location)? else { return Ok(0) };
-        let record_bytes = self.series_cursor.read_record(&self.file, &self.directory, record)?.len() as u64;
+    pub(crate) fn compressed_series_bytes(&mut self, location: SeriesLocation) -> Result<u64, StorageError> {
+        let Some(record) = self.find_series_record_number(location)? else { return Ok(0) };
+        let record_bytes =
+            self.series_cursor.read_day_file_record(&self.file, &self.directory, record)?.len() as u64;
         let block_bytes =
             self.series_cursor.block.as_ref().map_or(0, |block| block.decompressed_len()) as u64;
         let (_, stored) = self.file.locate_block(&self.directory, self.directory.block_index_of(record))?;
@@ -281,7 +296,10 @@ impl DayReader {
 
     /// Estimates how many bytes of the day file the series with the given `ordinals` occupy, from
     /// the sizes of their blocks. Reads no samples.
-    pub(crate) fn estimate_bytes(&mut self, ordinals: &RoaringBitmap) -> Result<u64, StorageError> {
+    pub(crate) fn estimate_series_disk_bytes(
+        &mut self,
+        ordinals: &RoaringBitmap,
+    ) -> Result<u64, StorageError> {
         let size = self.file.record.id.size;
         if ordinals.is_empty() {
             return Ok(0);
@@ -294,8 +312,9 @@ impl DayReader {
         let mut selected = 0.0;
         let mut total = 0.0;
         for page in 0..directory.pages.len() {
-            for (ordinal, entry) in ((page * PAGE_SERIES) as u32..).zip(self.load_table_page(page)?) {
-                let Some((records, bytes)) = directory.block_ranges(directory.block_index_of(entry.record))
+            for (ordinal, entry) in ((page * PAGE_SERIES) as u32..).zip(self.load_series_table_page(page)?) {
+                let Some((records, bytes)) =
+                    directory.record_and_byte_ranges_of_block(directory.block_index_of(entry.record))
                 else {
                     continue;
                 };
@@ -319,7 +338,7 @@ impl DayReader {
         windows: Option<&Windows>,
         out: &mut SeriesData,
     ) -> Result<(), StorageError> {
-        let Some(record) = self.find_record(location)? else { return Ok(()) };
+        let Some(record) = self.find_series_record_number(location)? else { return Ok(()) };
         let Self {
             file,
             directory,
@@ -329,14 +348,15 @@ impl DayReader {
             scratch,
             ..
         } = self;
-        let mut reader = Reader::new(series.read_record(file, directory, record)?);
+        let mut reader = Reader::new(series.read_day_file_record(file, directory, record)?);
 
         let timeline_record =
             reader.read_varint32("timeline").map_err(|error| file.report_corruption(&error))?;
         let (_, timeline) = match timeline {
             Some(cached) if cached.0 == timeline_record => cached,
             _ => {
-                let decoded = Timeline::decode(timelines.read_record(file, directory, timeline_record)?);
+                let decoded =
+                    Timeline::decode(timelines.read_day_file_record(file, directory, timeline_record)?);
                 timeline.insert((timeline_record, decoded.map_err(|error| file.report_corruption(&error))?))
             }
         };
@@ -347,7 +367,8 @@ impl DayReader {
     }
 }
 
-/// Iterates over all series of a file with their labels, ordered by source and slot.
+/// Iterates over all series of a day file with their labels, in storage order: by source (the
+/// series of one target), then by slot (the index within the source).
 #[derive(Debug)]
 pub(crate) struct SeriesScan {
     reader: DayReader,
@@ -369,8 +390,8 @@ impl SeriesScan {
     }
 
     /// Returns the location of the next series without advancing.
-    pub(crate) fn peek_location(&mut self) -> Result<Option<SeriesLocation>, StorageError> {
-        self.ordinals.clone().next().map(|ordinal| self.reader.location_of_ordinal(ordinal)).transpose()
+    pub(crate) fn peek_next_series_location(&mut self) -> Result<Option<SeriesLocation>, StorageError> {
+        self.ordinals.clone().next().map(|ordinal| self.reader.locate_series_by_ordinal(ordinal)).transpose()
     }
 
     /// Returns the next series and replaces the contents of `out` with its samples. After an error,
@@ -388,7 +409,7 @@ impl SeriesScan {
             .map_err(|error| file.report_corruption(&error))?
             .unwrap_or_default();
 
-        let location = self.reader.location_of_ordinal(ordinal)?;
+        let location = self.reader.locate_series_by_ordinal(ordinal)?;
         out.clear();
         self.reader.read_samples(location, TimeRange::ALL, None, out)?;
         Ok(Some(SeriesIdentity { tenant: *tenant, labels, location }))

@@ -34,7 +34,9 @@ pub(crate) fn salvage_file(
 ) -> Result<Option<SalvagedRecord>, StorageError> {
     let file = open_day_file(kv, recorded);
     let mut offsets = (0..file.record.id.size.max(1)).step_by(STEP_BYTES as usize);
-    let mut reason = match offsets.try_for_each(|offset| file.read_verified(offset, STEP_BYTES).map(drop)) {
+    let mut reason = match offsets
+        .try_for_each(|offset| file.read_checksum_verified_bytes(offset, STEP_BYTES).map(drop))
+    {
         Err(StorageError::Corrupt { message, .. }) => message,
         verified => return verified.map(|()| None),
     };
@@ -86,22 +88,23 @@ fn copy_intact_series(file: &Arc<DayFile>) -> Result<(Option<FileId>, Option<u64
     loop {
         match none_if_corrupt(scan.next(&mut data))? {
             Some(Some(series)) => _ = writer.add_series(&series, &data)?,
-            Some(None) => return Ok((writer.finish_file()?, Some(lost))),
+            Some(None) => return Ok((writer.finish_day_file()?, Some(lost))),
             None => lost += 1,
         }
     }
 }
 
-/// Finds the day files on disk whose shard and day are missing from `recorded`, by their file
-/// names. Every deletion that is still recorded applies to these files.
-pub(crate) fn find_unrecorded_files(
+/// Finds the day files on disk whose shard and day are missing from the database records in
+/// `recorded`, by their file names. Every sample deletion that the database still records applies
+/// to these files.
+pub(crate) fn find_day_files_missing_from_database(
     kv: &dyn Kv,
     recorded: &[RecordedFile],
 ) -> Result<Vec<RecordedFile>, StorageError> {
     let list_error = |error| StorageError::from_io_error("list day files".to_owned(), &error);
     let mut days: BTreeSet<_> = recorded.iter().map(|(shard, day, _)| (*shard, *day)).collect();
     let mut found = Vec::new();
-    for name in kv.day_files().list_names("").map_err(list_error)? {
+    for name in kv.day_files().list_file_names("").map_err(list_error)? {
         let Some((shard, day, hash)) = parse_file_name(&name) else { continue };
         if days.insert((shard, day)) {
             let id = FileId { hash, size: kv.day_files().file_size(&name).map_err(list_error)? };

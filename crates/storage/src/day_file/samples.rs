@@ -11,11 +11,11 @@ use chunk::{ChunkError, Encoder};
 use model::TimeRange;
 use model::seam::{SeriesData, Windows};
 
-use crate::codec::{DecodeError, Reader, put_bytes, put_signed_varint, put_varint};
+use crate::codec::{DecodeError, Reader, put_length_prefixed_bytes, put_signed_varint, put_varint};
 
-/// The number of rows in a chunk. The last chunk may have fewer.
+/// The number of timestamps (rows) in a chunk of a day file. The last chunk may have fewer.
 const CHUNK_ROWS: usize = 480;
-/// Chunk flag: the series has no sample in some rows of the chunk.
+/// Chunk flag: the series has no sample at some of the chunk's timestamps.
 const SPARSE: u64 = 1;
 const HISTOGRAMS: u64 = 2;
 const STARTS: u64 = 4;
@@ -33,10 +33,10 @@ pub(super) enum SamplesError {
 fn put_length_prefixed(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let mut part = Vec::new();
     write(&mut part);
-    put_bytes(out, &part);
+    put_length_prefixed_bytes(out, &part);
 }
 
-pub(super) fn encode_timeline(timestamps: &[i64], encoder: &mut Encoder) -> Vec<u8> {
+pub(super) fn encode_shared_timestamps(timestamps: &[i64], encoder: &mut Encoder) -> Vec<u8> {
     let mut out = Vec::new();
     let mut last = 0i64;
     put_varint(&mut out, timestamps.len() as u64);
@@ -69,8 +69,8 @@ pub(super) fn encode_series(data: &SeriesData, timeline: &[i64], encoder: &mut E
     }
 }
 
-/// Encodes one chunk of a series and returns its flags. `next` is the timestamp after `chunk` in
-/// the timeline.
+/// Encodes one chunk of a series and returns its flags. `next` is the timestamp that follows
+/// `chunk` in the list of timestamps that the series shares with others.
 fn encode_chunk(
     data: &SeriesData,
     rows: Range<usize>,
@@ -194,10 +194,10 @@ impl Timeline {
                 && range.contains(chunk.first)
                 && range.contains(end)
                 && windows.is_some_and(|windows| {
-                    windows.is_increase && !windows.has_edge_between(chunk.first, end)
+                    windows.is_increase && !windows.has_window_boundary_between(chunk.first, end)
                 });
             if can_use_summary {
-                chunk.read_first_sample_and_count(flags, body, last_value, out)?;
+                chunk.read_first_sample_and_count_rest(flags, body, last_value, out)?;
             } else if let Some(windows) =
                 windows.filter(|windows| flags & (SPARSE | HISTOGRAMS | STARTS) == 0 && windows.has_gaps())
             {
@@ -217,7 +217,7 @@ impl Timeline {
 impl TimeChunk {
     /// Appends the first sample of a chunk whose values never decrease, and also its last sample if
     /// it is the day's last chunk. The other samples are only counted.
-    fn read_first_sample_and_count(
+    fn read_first_sample_and_count_rest(
         &self,
         flags: u64,
         mut body: Reader<'_>,
@@ -255,7 +255,7 @@ impl TimeChunk {
                 // the CPU cache, unlike a separate buffer for each day.
                 let old_len = out.timestamps.len();
                 chunk::decode_timestamps(&self.encoded, self.rows, &mut out.timestamps)?;
-                let selected = row_ranges_in_windows(&out.timestamps[old_len..], range, windows);
+                let selected = index_ranges_in_eval_windows(&out.timestamps[old_len..], range, windows);
                 out.timestamps.truncate(old_len);
                 if !selected.1.is_sorted_by(|a, b| a < b) {
                     return Err(body.invalid_field("order of timestamps").into());
@@ -291,7 +291,7 @@ impl TimeChunk {
             timestamps.iter_mut().for_each(|position| *position = self.timestamps[*position as usize]);
             timestamps
         };
-        let rows = rows_in_range(timestamps, range);
+        let rows = index_range_in_time_range(timestamps, range);
         let old_len = out.timestamps.len();
 
         if flags & HISTOGRAMS != 0 {
@@ -332,19 +332,19 @@ fn read_row_positions(
     Ok(())
 }
 
-fn rows_in_range(timestamps: &[i64], range: TimeRange) -> Range<usize> {
+fn index_range_in_time_range(timestamps: &[i64], range: TimeRange) -> Range<usize> {
     let start = timestamps.partition_point(|timestamp| *timestamp <= range.after);
     start..timestamps.partition_point(|timestamp| *timestamp <= range.until).max(start)
 }
 
 /// Returns the ranges of consecutive rows that lie in both `range` and one of the query's
 /// evaluation windows, and the timestamps of those rows.
-fn row_ranges_in_windows(
+fn index_ranges_in_eval_windows(
     timestamps: &[i64],
     range: TimeRange,
     windows: &Windows,
 ) -> (Vec<Range<usize>>, Vec<i64>) {
-    let mut rows = rows_in_range(timestamps, range);
+    let mut rows = index_range_in_time_range(timestamps, range);
     let mut runs = Vec::with_capacity(16);
     while let Some(window) = timestamps[rows.clone()]
         .first()

@@ -5,7 +5,7 @@ use model::seam::{SeriesData, Windows};
 use model::{Labels, TimeRange};
 use proptest::prelude::*;
 
-use super::samples::{ChunkScratch, Timeline, encode_series, encode_timeline};
+use super::samples::{ChunkScratch, Timeline, encode_series, encode_shared_timestamps};
 use super::*;
 use crate::kv::MemoryFiles;
 use crate::metrics::Metrics;
@@ -38,7 +38,7 @@ fn arbitrary_counter() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
 fn encode_timeline_and_series((timeline, data): &(Vec<i64>, SeriesData)) -> [Vec<u8>; 2] {
     let mut series = Vec::new();
     encode_series(data, timeline, &mut Encoder::new(), &mut series);
-    [encode_timeline(timeline, &mut Encoder::new()), series]
+    [encode_shared_timestamps(timeline, &mut Encoder::new()), series]
 }
 
 fn decode_series_samples(
@@ -62,7 +62,7 @@ fn samples_in_window(data: &SeriesData, window: TimeRange) -> Vec<(i64, u64)> {
 
 /// Returns the inputs of `increase`: the number of samples, the first and last sample, and the
 /// samples around decreases and NaNs.
-fn increase_inputs(data: &SeriesData, window: TimeRange) -> (usize, Vec<(i64, u64)>) {
+fn samples_needed_by_increase(data: &SeriesData, window: TimeRange) -> (usize, Vec<(i64, u64)>) {
     let samples = samples_in_window(data, window);
     let omitted: usize = data
         .omitted
@@ -87,7 +87,7 @@ proptest! {
             windows.is_increase = is_increase;
             let read = decode_series_samples(&encoded, TimeRange { after: end - width, until: last }, Some(&windows)).unwrap();
             for window in (end..=last).step_by(step as usize).map(|until| TimeRange { after: until - width, until }) {
-                prop_assert_eq!(increase_inputs(&read, window), increase_inputs(&series.1, window));
+                prop_assert_eq!(samples_needed_by_increase(&read, window), samples_needed_by_increase(&series.1, window));
                 prop_assert!(is_increase || samples_in_window(&read, window) == samples_in_window(&series.1, window));
             }
         }
@@ -101,7 +101,7 @@ proptest! {
             let at = at % record.len().min(if byte % 2 == 0 { 16 } else { usize::MAX });
             record[at] = byte;
             let mut data = Vec::new();
-            crate::codec::put_bytes(&mut data, &encoded[0]);
+            crate::codec::put_length_prefixed_bytes(&mut data, &encoded[0]);
             fuzz::fuzz_decoders(&[&data[..], &encoded[1]].concat());
         }
     }
@@ -150,8 +150,8 @@ fn format_md_example_matches_writer_and_reader() {
     let mut writer = DayWriter::new(&shard, 0).unwrap();
     writer.add_series(&series, &data).unwrap();
     let file =
-        DayFile::new(&shard, 0, FileRecord { id: writer.finish_file().unwrap().unwrap(), sequence: 0 });
-    let bytes = file.read_verified(0, u64::MAX).unwrap();
+        DayFile::new(&shard, 0, FileRecord { id: writer.finish_day_file().unwrap().unwrap(), sequence: 0 });
+    let bytes = file.read_checksum_verified_bytes(0, u64::MAX).unwrap();
     assert!(bytes == crate::page::example::example_bytes("day file"), "{bytes:02x?}");
 
     let mut read = SeriesData::default();

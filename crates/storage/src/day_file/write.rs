@@ -1,6 +1,6 @@
-//! Writes a day file. Series are added in source order and written in metric order, using sorted
-//! runs in a temporary file. Memory is bounded by one run, the label indexes and 50 bytes per
-//! series.
+//! Writes a day file (one shard's samples of one day). Series are added target by target and
+//! written in metric order, using sorted runs in a temporary file. Memory is bounded by one run,
+//! the label indexes and 50 bytes per series.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -15,14 +15,14 @@ use super::{
     FileId, SeriesIdentity, ShardFiles, day_file_name, format_date, samples, shard_file_name_prefix,
 };
 use crate::StorageError;
-use crate::codec::{put_bytes, put_varint};
+use crate::codec::{put_length_prefixed_bytes, put_varint};
 use crate::index::MemIndex;
 
 /// The size in bytes at which a block of series records is closed.
 const SERIES_BLOCK_BYTES: usize = 16 << 10;
 /// The size in bytes at which a block of shared timestamp lists (timelines) is closed. It is
-/// smaller than that of a block of series, because a query needs the timelines of only a few
-/// sources.
+/// smaller than that of a block of series, because a query needs the timestamps of only a few
+/// targets.
 const TIMELINE_BLOCK_BYTES: usize = 1 << 10;
 /// The size in bytes up to which different metrics share a block, since a disk reads this much
 /// anyway.
@@ -33,10 +33,10 @@ const WRITE_BYTES: usize = 4 << 20;
 /// file.
 const RUN_BYTES: usize = if cfg!(test) { 16 << 10 } else { 16 << 20 };
 /// The maximum total number of timestamps in the cached timestamp lists (timelines) that later
-/// series of a source may share, not counting the newest list.
+/// series of the same target may share, not counting the newest list.
 const MAX_SHARED_TIMESTAMPS: usize = 1 << 20;
-/// The maximum number of timestamp lists (timelines) that are cached for later series of a source
-/// to share. A kubelet has one for each container.
+/// The maximum number of timestamp lists (timelines) that are cached for later series of the same
+/// target to share. A kubelet has one for each container.
 const MAX_SHARED_TIMELINES: usize = 256;
 
 /// An encoded series that is not written to the output file yet.
@@ -56,8 +56,8 @@ pub(crate) struct DayWriter {
     temp_files: [String; 2],
     output: BlockWriter,
     encoder: Encoder,
-    /// The cached timestamp lists (timelines) of the current source with their record numbers, most
-    /// recently used first.
+    /// The cached timestamp lists (timelines) of the target whose series are being added, with
+    /// their record numbers in the file, most recently used first.
     timelines: VecDeque<(u32, Vec<i64>)>,
     /// The index of each metric in `metric_bytes`, keyed by tenant and metric name.
     metrics: BTreeMap<(u32, String), usize>,
@@ -91,8 +91,8 @@ struct BlockWriter {
 
 impl BlockWriter {
     /// Adds a record and returns its number. Ends the block once it has reached `block_bytes`.
-    fn add_record(&mut self, record: &[u8], block_bytes: usize) -> u32 {
-        put_bytes(&mut self.block, record);
+    fn append_record_to_block(&mut self, record: &[u8], block_bytes: usize) -> u32 {
+        put_length_prefixed_bytes(&mut self.block, record);
         self.records += 1;
         if self.block.len() >= block_bytes {
             self.end_block();
@@ -138,8 +138,9 @@ impl DayWriter {
         Ok(writer)
     }
 
-    /// Adds a series and returns its encoded size. Series must be added in ascending order of
-    /// source and slot. A series without samples is skipped.
+    /// Adds a series to the day file and returns its encoded size. Series must be added in
+    /// ascending order of source (their target) and slot (their index in it). A series without
+    /// samples is skipped.
     pub(crate) fn add_series(
         &mut self,
         series: &SeriesIdentity,
@@ -150,7 +151,7 @@ impl DayWriter {
             self.timelines.clear();
         }
 
-        self.find_or_create_timeline(&data.timestamps);
+        self.find_or_create_shared_timestamp_list(&data.timestamps);
         let (timeline, timestamps) = &self.timelines[0];
         let start = self.run.len();
         put_varint(&mut self.run, (*timeline).into());
@@ -173,7 +174,7 @@ impl DayWriter {
         self.series.push(PendingSeries { entry, metric, bytes, checksum: crc32c::crc32c(record) });
 
         if self.run.len() >= RUN_BYTES {
-            self.spill_sorted_run()?;
+            self.spill_sorted_series_to_temp_file()?;
         }
         self.flush_if_buffered_at_least(WRITE_BYTES)?;
         Ok(size)
@@ -181,7 +182,7 @@ impl DayWriter {
 
     /// Moves a cached timestamp list (timeline) that contains all of `timestamps` to the front of
     /// the cache, and creates one if there is none.
-    fn find_or_create_timeline(&mut self, timestamps: &[i64]) {
+    fn find_or_create_shared_timestamp_list(&mut self, timestamps: &[i64]) {
         let equal = self.timelines.iter().position(|(_, candidate)| candidate == timestamps);
         let found = equal
             .or_else(|| self.timelines.iter().position(|(_, candidate)| is_subset(timestamps, candidate)));
@@ -192,8 +193,8 @@ impl DayWriter {
                 kept_timestamps += candidate.len();
                 kept_timestamps <= MAX_SHARED_TIMESTAMPS
             });
-            let record = samples::encode_timeline(timestamps, &mut self.encoder);
-            (self.output.add_record(&record, TIMELINE_BLOCK_BYTES), timestamps.to_vec())
+            let record = samples::encode_shared_timestamps(timestamps, &mut self.encoder);
+            (self.output.append_record_to_block(&record, TIMELINE_BLOCK_BYTES), timestamps.to_vec())
         });
         self.timelines.push_front(timeline);
     }
@@ -207,7 +208,7 @@ impl DayWriter {
         order
     }
 
-    fn spill_sorted_run(&mut self) -> Result<(), StorageError> {
+    fn spill_sorted_series_to_temp_file(&mut self) -> Result<(), StorageError> {
         let mut sorted = Vec::with_capacity(self.run.len());
         for position in self.series_indexes_sorted_by_metric(self.spilled.0) {
             let bytes = &mut self.series[position].bytes;
@@ -271,19 +272,19 @@ impl DayWriter {
             ));
         }
 
-        // This is the metric's total size for its first series, and zero for the others, so only a
-        // new metric can start a new block here.
+        // `metric_bytes` is the metric's total size for its first series and zero for the others,
+        // so only the first series of a metric can start a new file block here.
         let metric_bytes = std::mem::take(&mut self.metric_bytes[series.metric]);
         if metric_bytes > 0 && self.output.block.len() + metric_bytes > SHARED_BLOCK_BYTES {
             self.output.end_block();
         }
-        series.entry.record = self.output.add_record(record, SERIES_BLOCK_BYTES);
+        series.entry.record = self.output.append_record_to_block(record, SERIES_BLOCK_BYTES);
         self.flush_if_buffered_at_least(WRITE_BYTES)
     }
 
     /// Completes the file, which is durable under its final name when this returns. Returns `None`
     /// and creates no file if there are no series.
-    pub(crate) fn finish_file(mut self) -> Result<Option<FileId>, StorageError> {
+    pub(crate) fn finish_day_file(mut self) -> Result<Option<FileId>, StorageError> {
         if self.series.is_empty() {
             return Ok(None);
         }
@@ -294,16 +295,20 @@ impl DayWriter {
 
         output.directory.n_series = self.series.len() as u32;
         for page in self.series.chunks(PAGE_SERIES) {
-            let record =
-                output.add_record(&layout::encode_table_page(page.iter().map(|series| series.entry)), 0);
+            let record = output.append_record_to_block(
+                &layout::encode_table_page(page.iter().map(|series| series.entry)),
+                0,
+            );
             let (source, slot, _) = page[0].entry.location;
             output.directory.pages.push(((source, slot), record));
         }
 
         for (number, (index, min_time)) in std::mem::take(&mut self.tenants) {
             let mut sealed = Vec::new();
-            index.seal_into(&mut sealed).map_err(|error| model::Failure::internal(error.to_string()))?;
-            let index = output.add_record(&sealed, 0);
+            index
+                .serialize_index_into(&mut sealed)
+                .map_err(|error| model::Failure::internal(error.to_string()))?;
+            let index = output.append_record_to_block(&sealed, 0);
             output.directory.tenants.push(TenantEntry { number, index_record: index, min_time });
         }
 

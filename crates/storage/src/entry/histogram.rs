@@ -17,7 +17,7 @@ const SAME_LAYOUT: u8 = 4;
 const MAX_BUCKETS: usize = 1 << 17;
 
 /// Appends `histogram`, encoded relative to `base`.
-pub(crate) fn put_histogram(base: Option<&Histogram>, histogram: &Histogram, out: &mut Vec<u8>) {
+pub(crate) fn encode_histogram(base: Option<&Histogram>, histogram: &Histogram, out: &mut Vec<u8>) {
     let base = base.filter(|base| chunk::is_same_layout(base, histogram));
     out.push(histogram.reset_hint as u8 | if base.is_some() { SAME_LAYOUT } else { 0 });
     if base.is_none() {
@@ -28,8 +28,8 @@ pub(crate) fn put_histogram(base: Option<&Histogram>, histogram: &Histogram, out
     values::encode(&bases, &numbers, &mut ValueScratch::default(), out);
 }
 
-/// Decodes the output of [`put_histogram`]. `base` must be the one used for encoding.
-pub(crate) fn read_histogram(
+/// Decodes the output of [`encode_histogram`]. `base` must be the one used for encoding.
+pub(crate) fn decode_histogram(
     reader: &mut Reader<'_>,
     base: Option<&Histogram>,
 ) -> Result<Histogram, DecodeError> {
@@ -84,13 +84,13 @@ pub(crate) mod tests {
 
     use super::*;
 
-    fn any_span() -> impl Strategy<Value = Span> {
+    fn arbitrary_bucket_span() -> impl Strategy<Value = Span> {
         (any::<i32>(), 0u32..9).prop_map(|(offset, length)| Span { offset, length })
     }
 
     /// Generates any histogram, including inconsistent ones, because storage does not validate
     /// them.
-    pub(crate) fn any_histogram() -> impl Strategy<Value = Histogram> {
+    pub(crate) fn arbitrary_histogram() -> impl Strategy<Value = Histogram> {
         let number = || {
             prop_oneof![
                 4 => (0u32..1000).prop_map(f64::from),
@@ -98,7 +98,8 @@ pub(crate) mod tests {
                 1 => Just(model::stale_nan()),
             ]
         };
-        let side = || (prop::collection::vec(any_span(), 0..4), prop::collection::vec(number(), 0..12));
+        let side =
+            || (prop::collection::vec(arbitrary_bucket_span(), 0..4), prop::collection::vec(number(), 0..12));
         let bounds = prop::option::weighted(0.3, prop::collection::vec(number(), 0..5));
         let hint = prop_oneof![
             Just(ResetHint::Unknown),
@@ -139,9 +140,9 @@ pub(crate) mod tests {
 
     fn assert_round_trip(base: Option<&Histogram>, histogram: &Histogram) -> usize {
         let mut bytes = Vec::new();
-        put_histogram(base, histogram, &mut bytes);
+        encode_histogram(base, histogram, &mut bytes);
         let mut reader = Reader::new(&bytes);
-        let decoded = read_histogram(&mut reader, base).unwrap();
+        let decoded = decode_histogram(&mut reader, base).unwrap();
         assert!(decoded.is_bitwise_equal(histogram), "{decoded:?}\n{histogram:?}");
         assert!(reader.is_empty());
         bytes.len()
@@ -149,15 +150,15 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn any_histogram_round_trips(base in prop::option::of(any_histogram()), histogram in any_histogram(), sum in any::<u64>()) {
+        fn any_histogram_round_trips(base in prop::option::of(arbitrary_histogram()), histogram in arbitrary_histogram(), sum in any::<u64>()) {
             assert_round_trip(base.as_ref(), &histogram);
             let next = Histogram { sum: f64::from_bits(sum), count: histogram.count + 1.0, ..histogram.clone() };
             assert_round_trip(Some(&histogram), &next);
         }
 
         #[test]
-        fn decoding_garbage_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..60), base in any_histogram()) {
-            let _ = read_histogram(&mut Reader::new(&bytes), Some(&base));
+        fn decoding_garbage_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..60), base in arbitrary_histogram()) {
+            let _ = decode_histogram(&mut Reader::new(&bytes), Some(&base));
         }
     }
 

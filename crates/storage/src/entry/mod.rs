@@ -17,13 +17,13 @@ use std::sync::Arc;
 use model::{Exemplar, Histogram, LabelError, Labels, MetricKind, MetricMetadata};
 
 pub use crate::codec::DecodeError;
-use crate::codec::{Reader, put_bytes, put_signed_varint, put_varint};
+use crate::codec::{Reader, put_length_prefixed_bytes, put_signed_varint, put_varint};
 use crate::retention::SeriesFloors;
-pub(crate) use histogram::{put_histogram, read_histogram};
+pub(crate) use histogram::{decode_histogram, encode_histogram};
 use model::seam::{Counts, Fence};
 pub(crate) use records::{HistogramRecord, RecordEncoder, RowStarts};
 use records::{RecordReader, read_start_timestamps};
-pub(crate) use rows::{Base, RowEncoder, RowHeader, RowSet, fold_hash};
+pub(crate) use rows::{Base, RowEncoder, RowHeader, RowSet, mix_number_into_hash};
 pub(crate) use values::decode as decode_values;
 
 /// Appends `values` (float bits), encoded relative to `bases`. Both slices have the same length.
@@ -37,8 +37,9 @@ pub const ENTRY_VERSION: u8 = 2;
 /// The format version of fence entries. It is higher than [`ENTRY_VERSION`], so that an older
 /// binary reports an unsupported version instead of corruption.
 const FENCE_VERSION: u8 = 3;
-/// The format version of the entry kinds added in data format 3. It is higher again, so that an
-/// older binary reports an unsupported version instead of corruption.
+/// The format version of `Retire` and `SeriesFloors` log entries, which data format 3 added. It is
+/// higher than [`FENCE_VERSION`], so that an older binary reports an unsupported version instead of
+/// corruption.
 const RETIRE_VERSION: u8 = 4;
 
 const PREFIX_BYTES: usize = 6;
@@ -47,7 +48,7 @@ const PREFIX_BYTES: usize = 6;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// Writes samples and their related data.
+    /// A log entry that writes samples, exemplars and metadata.
     Write = 1,
     /// Deletes the samples of some series in a time range.
     Delete = 2,
@@ -55,18 +56,21 @@ pub enum EntryKind {
     Retention = 3,
     /// Evicts series from the head, or finalizes earlier evictions.
     Evict = 4,
-    /// Sets the shard's epoch and its range of placement keys.
+    /// Sets the range of placement keys (the hashes that assign series to shards) that the shard
+    /// owns, and that range's epoch.
     Range = 5,
-    /// Assigns buckets of scrape targets to a new owner.
+    /// Assigns buckets (groups of scrape targets) to a new node, so that scrapes by their former
+    /// owner are rejected.
     Fence = 6,
-    /// Retires sources that have no series left, and closes the open tiles of days that have ended.
+    /// Removes sources (the series of one target) that have no series left, and closes the open
+    /// tiles (in-memory sample blocks) of days that have ended.
     Retire = 7,
     /// Sets the oldest retained timestamps of the series that retention rules select.
     SeriesFloors = 8,
 }
 
 /// Returns the format version used for entries of `kind`.
-fn version_for_kind(kind: u8) -> u8 {
+fn format_version_for_entry_kind(kind: u8) -> u8 {
     match kind.cmp(&(EntryKind::Fence as u8)) {
         Ordering::Less => ENTRY_VERSION,
         Ordering::Equal => FENCE_VERSION,
@@ -77,13 +81,15 @@ fn version_for_kind(kind: u8) -> u8 {
 /// The fields at the start of every entry's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryHeader {
-    /// The shard's epoch when the entry was planned.
+    /// The shard's epoch (the version of its key range) when the leader built the log entry.
     pub(crate) epoch: u64,
-    /// The incarnation of the shard leader that planned the entry.
+    /// The incarnation (leadership period) of the shard leader that built the log entry.
     pub(crate) incarnation: u64,
-    /// The sequence number of the entry's write plan within the leader's incarnation.
+    /// The log entry's sequence number among the writes that the leader planned in its incarnation
+    /// (leadership period).
     pub(crate) plan: u64,
-    /// The leader's wall clock in ms, which becomes the shard's clock.
+    /// The leader's wall clock in ms. Replicas use it as the current time when they apply the
+    /// entry.
     pub(crate) now_ms: i64,
 }
 
@@ -122,7 +128,8 @@ pub(crate) struct SeriesDef {
     pub(crate) labels: Labels,
 }
 
-/// Identifies a slot: the source id and the slot's index in that source.
+/// Identifies a series in the head: the id of its source (the series of one target) and its slot
+/// (index) in that source.
 pub(crate) type SlotId = (u32, u32);
 
 /// Marks a batch as the complete result of a scrape.
@@ -130,13 +137,13 @@ pub(crate) type SlotId = (u32, u32);
 pub(crate) struct ScrapeMarkRecord {
     pub(crate) target: u64,
     pub(crate) timestamp: i64,
-    /// The slots of the series that were in the scrape but have no sample in this log entry.
+    /// The series that were in the scrape but have no sample in this log entry.
     pub(crate) present: Vec<SlotId>,
-    /// Slots whose samples are in the entry, but that are left out of staleness tracking.
+    /// The series whose samples are in the log entry, but that are left out of staleness tracking.
     pub(crate) untracked: Vec<SlotId>,
 }
 
-/// One batch of a write entry, without its rows.
+/// One write batch of a log entry, without its samples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
     /// The numbers of samples, histograms and exemplars that were already applied and are therefore
@@ -166,27 +173,27 @@ pub(crate) struct WriteBuilder {
 }
 
 impl WriteBuilder {
-    pub(crate) fn define_source(&mut self, def: &SourceDef) {
+    pub(crate) fn add_target_source_definition(&mut self, def: &SourceDef) {
         self.n_sources += 1;
         put_varint(&mut self.sources, u64::from(def.id));
-        put_bytes(&mut self.sources, def.tenant.as_bytes());
+        put_length_prefixed_bytes(&mut self.sources, def.tenant.as_bytes());
         self.sources.extend_from_slice(&def.key.to_le_bytes());
     }
 
-    pub(crate) fn define_series(&mut self, def: &SeriesDef) {
+    pub(crate) fn add_series_definition(&mut self, def: &SeriesDef) {
         self.n_series += 1;
         put_varint(&mut self.series, def.reference);
         put_varint(&mut self.series, u64::from(def.source));
         put_varint(&mut self.series, u64::from(def.slot));
-        put_bytes(&mut self.series, def.labels.as_bytes());
+        put_length_prefixed_bytes(&mut self.series, def.labels.as_bytes());
     }
 
     /// Ends a batch, which consists of the data added to `rows` and `records` since the previous
     /// batch.
-    pub(crate) fn end_batch(&mut self, header: &BatchHeader) {
+    pub(crate) fn finish_write_batch(&mut self, header: &BatchHeader) {
         self.n_batches += 1;
         let out = &mut self.batches;
-        put_bytes(out, header.tenant.as_bytes());
+        put_length_prefixed_bytes(out, header.tenant.as_bytes());
         for count in [
             header.already_applied.samples,
             header.already_applied.histograms,
@@ -219,14 +226,14 @@ impl WriteBuilder {
 
         put_varint(out, header.metadata.len() as u64);
         for item in &header.metadata {
-            put_bytes(out, item.family.as_bytes());
+            put_length_prefixed_bytes(out, item.family.as_bytes());
             out.push(item.kind as u8);
-            put_bytes(out, item.help.as_bytes());
-            put_bytes(out, item.unit.as_bytes());
+            put_length_prefixed_bytes(out, item.help.as_bytes());
+            put_length_prefixed_bytes(out, item.unit.as_bytes());
         }
 
-        self.records.drain_starts_into(out);
-        self.rows.drain_into(out);
+        self.records.drain_start_timestamps_into(out);
+        self.rows.drain_encoded_rows_into(out);
         self.records.drain_histograms_and_exemplars(out);
     }
 
@@ -244,7 +251,9 @@ impl WriteBuilder {
             out.append(part);
         }
 
-        out.extend_from_slice(&fold_hash(self.rows.check_hash(), self.records.check_hash()).to_le_bytes());
+        out.extend_from_slice(
+            &mix_number_into_hash(self.rows.rows_checksum(), self.records.histogram_checksum()).to_le_bytes(),
+        );
         write_entry_prefix(out, EntryKind::Write)
     }
 }
@@ -273,7 +282,8 @@ pub(crate) enum Decision {
     Fence(Fence),
     Retire {
         sources: Vec<u32>,
-        /// The ids of the sources whose open tiles this entry closes.
+        /// The ids of the sources (the series of one target) whose open tiles (in-memory sample
+        /// blocks) this log entry closes.
         closed: Vec<u32>,
     },
     SeriesFloors(SeriesFloors),
@@ -339,7 +349,7 @@ impl Decision {
 }
 
 fn write_entry_prefix(mut entry: Vec<u8>, kind: EntryKind) -> Vec<u8> {
-    entry[0] = version_for_kind(kind as u8);
+    entry[0] = format_version_for_entry_kind(kind as u8);
     entry[1] = kind as u8;
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&entry[..2]), &entry[PREFIX_BYTES..]);
     entry[2..PREFIX_BYTES].copy_from_slice(&checksum.to_le_bytes());
@@ -354,7 +364,7 @@ pub(crate) enum Entry<'a> {
 }
 
 /// Returns the end of the deleted range if `bytes` encode a deletion of expired samples.
-pub(crate) fn expired_deletion_end_time(bytes: &[u8]) -> Option<i64> {
+pub(crate) fn decode_retention_deletion_end_time(bytes: &[u8]) -> Option<i64> {
     if bytes.get(1) != Some(&(EntryKind::Delete as u8)) {
         return None;
     }
@@ -365,7 +375,7 @@ pub(crate) fn expired_deletion_end_time(bytes: &[u8]) -> Option<i64> {
 }
 
 /// Returns the last of the deleted series refs if `bytes` encode a deletion entry.
-pub(crate) fn last_deleted_ref(bytes: &[u8]) -> Option<u64> {
+pub(crate) fn decode_last_deleted_series_ref(bytes: &[u8]) -> Option<u64> {
     if bytes.get(1) != Some(&(EntryKind::Delete as u8)) {
         return None;
     }
@@ -383,7 +393,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
     else {
         return Err(DecodeError::Truncated(bytes.len()));
     };
-    if version != version_for_kind(kind) {
+    if version != format_version_for_entry_kind(kind) {
         return Err(DecodeError::Version(version));
     }
     if checksum != crc32c::crc32c_append(crc32c::crc32c(&[version, kind]), body).to_le_bytes() {
@@ -393,7 +403,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
     let mut reader = Reader::new(body);
     let header = EntryHeader::decode_from(&mut reader)?;
     if kind == EntryKind::Write as u8 {
-        return Ok((header, Entry::Write(WriteReader::decode_definitions(reader)?)));
+        return Ok((header, Entry::Write(WriteReader::decode_source_and_series_definitions(reader)?)));
     }
 
     let decision = if kind == EntryKind::Delete as u8 {
@@ -411,7 +421,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
             last: reader.read_varint()?,
         }
     } else if kind == EntryKind::Fence as u8 {
-        Decision::Fence(read_fence(&mut reader)?)
+        Decision::Fence(read_scrape_ownership_fence(&mut reader)?)
     } else if kind == EntryKind::Retire as u8 {
         Decision::Retire { sources: read_source_ids(&mut reader)?, closed: read_source_ids(&mut reader)? }
     } else if kind == EntryKind::SeriesFloors as u8 {
@@ -426,16 +436,16 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
     Ok((header, Entry::Decision(decision)))
 }
 
-fn read_fence(reader: &mut Reader<'_>) -> Result<Fence, DecodeError> {
+fn read_scrape_ownership_fence(reader: &mut Reader<'_>) -> Result<Fence, DecodeError> {
     let epoch = reader.read_varint()?;
     let from = reader.read_signed_varint()?;
     let count = reader.read_count(1)?;
-    let buckets = (0..count).map(|_| read_bucket(reader)).collect::<Result<_, _>>()?;
+    let buckets = (0..count).map(|_| read_target_bucket_number(reader)).collect::<Result<_, _>>()?;
     Ok(Fence { buckets, epoch, from })
 }
 
 /// Reads the number of a bucket of scrape targets.
-pub(crate) fn read_bucket(reader: &mut Reader<'_>) -> Result<u16, DecodeError> {
+pub(crate) fn read_target_bucket_number(reader: &mut Reader<'_>) -> Result<u16, DecodeError> {
     u16::try_from(reader.read_varint()?).map_err(|_| reader.invalid_field("bucket"))
 }
 
@@ -468,7 +478,7 @@ pub(crate) struct WriteReader<'a> {
 }
 
 impl<'a> WriteReader<'a> {
-    fn decode_definitions(mut reader: Reader<'a>) -> Result<Self, DecodeError> {
+    fn decode_source_and_series_definitions(mut reader: Reader<'a>) -> Result<Self, DecodeError> {
         let n_sources = reader.read_count(18)?;
         let mut sources = Vec::with_capacity(n_sources);
         for _ in 0..n_sources {
@@ -483,7 +493,7 @@ impl<'a> WriteReader<'a> {
             let reference = reader.read_varint()?;
             let source = reader.read_varint32("source")?;
             let slot = reader.read_varint32("slot")?;
-            let labels = Labels::from_canonical(reader.read_bytes()?)
+            let labels = Labels::from_canonical_bytes(reader.read_bytes()?)
                 .map_err(|_: LabelError| reader.invalid_field("labels"))?;
             series.push(SeriesDef { reference, source, slot, labels });
         }
@@ -552,7 +562,8 @@ impl<'a> WriteReader<'a> {
         self.reader.read_count(6)
     }
 
-    /// Reads the next histogram. `applied` returns the newest applied histogram of a slot.
+    /// Reads the next histogram. `applied` returns the newest histogram of a series that was
+    /// already applied to the head.
     pub(crate) fn next_histogram(
         &mut self,
         applied: impl Fn(SlotId) -> Option<Arc<Histogram>>,
@@ -571,11 +582,11 @@ impl<'a> WriteReader<'a> {
         self.records.next_exemplar(&mut self.reader)
     }
 
-    /// Finishes the entry by verifying the hash of the decoded values, which combines `rows_hash`
-    /// with the hash of the histograms.
+    /// Finishes reading the log entry by verifying the hash of the decoded values, which combines
+    /// `rows_hash` (of the sample rows) with the hash of the histograms.
     pub(crate) fn verify_hash_and_finish(mut self, rows_hash: u64) -> Result<(), DecodeError> {
         let stored_hash = self.reader.read_u64()?;
-        if stored_hash != fold_hash(rows_hash, self.records.check_hash()) {
+        if stored_hash != mix_number_into_hash(rows_hash, self.records.histogram_checksum()) {
             return Err(self.reader.invalid_field("check hash: the decoded values differ"));
         }
         if !self.reader.is_empty() {
@@ -610,10 +621,10 @@ mod tests {
     #[test]
     fn every_flipped_bit_is_detected() {
         let mut builder = WriteBuilder::default();
-        builder.define_source(&SourceDef { id: 1, tenant: "t".into(), key: 77 });
+        builder.add_target_source_definition(&SourceDef { id: 1, tenant: "t".into(), key: 77 });
         let labels = Labels::from_pairs([("__name__", "up")]).unwrap();
-        builder.define_series(&SeriesDef { reference: 5, source: 1, slot: 0, labels });
-        builder.end_batch(&BatchHeader { tenant: "t".into(), ..BatchHeader::default() });
+        builder.add_series_definition(&SeriesDef { reference: 5, source: 1, slot: 0, labels });
+        builder.finish_write_batch(&BatchHeader { tenant: "t".into(), ..BatchHeader::default() });
         let bytes = builder.into_entry_bytes(&HEADER);
         assert!(decode(&bytes).is_ok());
 

@@ -1,7 +1,10 @@
-//! The parts of a written batch other than rows of floats: start timestamps, histograms and exemplars.
+//! Encodes the contents of a write batch other than float samples: start timestamps, histograms and
+//! exemplars.
 //!
-//! Start timestamps precede the rows, so that a row is applied together with them; a row that is not listed has none.
-//! Histograms are encoded relative to the newest histogram of their slot, or to the previous one in the same entry.
+//! Start timestamps precede the rows (the float samples of one target at one timestamp), so that a
+//! row is applied together with them; a row that is not listed has none. A histogram is encoded
+//! relative to the newest stored histogram of its series, or to the series' previous one in the
+//! same log entry.
 
 use std::sync::Arc;
 
@@ -9,21 +12,21 @@ use hashbrown::HashMap;
 use model::{Exemplar, Histogram, Labels};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::histogram::{put_histogram, read_histogram};
-use super::{SlotId, fold_hash};
-use crate::codec::{DecodeError, Reader, put_bytes, put_signed_varint, put_varint};
+use super::histogram::{decode_histogram, encode_histogram};
+use super::{SlotId, mix_number_into_hash};
+use crate::codec::{DecodeError, Reader, put_length_prefixed_bytes, put_signed_varint, put_varint};
 
 const BASE_NONE: u8 = 0;
 const BASE_APPLIED: u8 = 1;
 const BASE_ENTRY: u8 = 2;
 
-/// The start timestamps of the samples in one row.
+/// The start timestamps of one row (the samples of one target at one timestamp).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RowStarts {
-    /// The index of the row in the batch.
+    /// The index of the row (the samples of one target at one timestamp) in the write batch.
     pub(crate) row: u32,
-    /// Whether unlisted samples inherit the start timestamp of their slot's newest sample.
-    /// Otherwise they have none.
+    /// Whether samples that are not in `listed` inherit the start timestamp of their series' newest
+    /// sample. Otherwise they have none.
     pub(crate) inherit: bool,
     /// The start timestamps that are stored explicitly, each as (position of the sample in the row,
     /// start timestamp).
@@ -31,9 +34,9 @@ pub(crate) struct RowStarts {
 }
 
 impl RowStarts {
-    /// Returns the smallest representation of `starts` for a row whose slots' newest start
-    /// timestamps are `inherited`. Returns `None` if the row has no start timestamps.
-    pub(crate) fn from_starts(row: u32, starts: &[i64], inherited: Option<&[i64]>) -> Option<Self> {
+    /// Returns the smallest representation of the start timestamps `starts`, or `None` if no sample
+    /// has one. `inherited` has the start timestamp of the newest stored sample of each series.
+    pub(crate) fn from_start_timestamps(row: u32, starts: &[i64], inherited: Option<&[i64]>) -> Option<Self> {
         let list_differing = |differs: &dyn Fn(usize, i64) -> bool| -> Vec<(u32, i64)> {
             let differing = starts.iter().enumerate().filter(|(at, start)| differs(*at, **start));
             differing.map(|(at, start)| (at as u32, *start)).collect()
@@ -53,9 +56,9 @@ impl RowStarts {
         Some(if relative.listed.len() < absolute.listed.len() { relative } else { absolute })
     }
 
-    /// Computes the start timestamp of each sample in the row of `slots`. `inherited` returns the
-    /// start timestamp of a slot's newest sample.
-    pub(crate) fn resolve_starts(
+    /// Computes the start timestamp of the sample of each series in `slots`. `inherited` returns
+    /// the start timestamp of a series' newest stored sample.
+    pub(crate) fn resolve_start_timestamps(
         &self,
         slots: &[u32],
         inherited: impl Fn(u32) -> i64,
@@ -86,7 +89,7 @@ pub(crate) struct HistogramRecord {
     pub(crate) histogram: Arc<Histogram>,
 }
 
-/// The newest histogram of each slot within one log entry. The slot's next histogram is
+/// The newest histogram of each series within one log entry. The series' next histogram is
 /// delta-encoded against it.
 type PreviousHistograms = HashMap<SlotId, Arc<Histogram>>;
 
@@ -102,16 +105,16 @@ pub(crate) struct RecordEncoder {
     exemplars: Vec<u8>,
     n_exemplars: u64,
     last_exemplar_timestamp: i64,
-    check_hash: u64,
+    histogram_checksum: u64,
 }
 
 impl RecordEncoder {
-    pub(crate) fn push_starts(&mut self, starts: RowStarts) {
+    pub(crate) fn push_start_timestamps(&mut self, starts: RowStarts) {
         self.starts.push(starts);
     }
 
-    /// Adds a histogram. `applied` is the slot's newest histogram in the state to which the entry
-    /// will be applied.
+    /// Adds a histogram. `applied` is the newest histogram of its series in the shard state to
+    /// which the log entry will be applied.
     pub(crate) fn push_histogram(&mut self, record: &HistogramRecord, applied: Option<&Histogram>) {
         self.n_histograms += 1;
         let HistogramRecord { slot, timestamp, start, histogram } = record;
@@ -129,8 +132,9 @@ impl RecordEncoder {
             (None, None) => (BASE_NONE, None),
         };
         out.push(kind);
-        put_histogram(base, histogram, out);
-        self.check_hash = fold_hash(self.check_hash, hash_histogram_record(record));
+        encode_histogram(base, histogram, out);
+        self.histogram_checksum =
+            mix_number_into_hash(self.histogram_checksum, hash_histogram_record(record));
     }
 
     pub(crate) fn push_exemplar(&mut self, slot: SlotId, exemplar: &Exemplar) {
@@ -141,7 +145,7 @@ impl RecordEncoder {
         put_signed_varint(out, exemplar.timestamp.wrapping_sub(self.last_exemplar_timestamp));
         self.last_exemplar_timestamp = exemplar.timestamp;
         out.extend_from_slice(&exemplar.value.to_bits().to_le_bytes());
-        put_bytes(out, exemplar.labels.as_bytes());
+        put_length_prefixed_bytes(out, exemplar.labels.as_bytes());
     }
 
     /// Returns whether no histogram or exemplar was added to the current batch.
@@ -150,12 +154,13 @@ impl RecordEncoder {
     }
 
     /// Returns the checksum of all histograms added to the log entry.
-    pub(super) fn check_hash(&self) -> u64 {
-        self.check_hash
+    pub(super) fn histogram_checksum(&self) -> u64 {
+        self.histogram_checksum
     }
 
-    /// Drains the start timestamps, which precede the rows, into `out`.
-    pub(super) fn drain_starts_into(&mut self, out: &mut Vec<u8>) {
+    /// Moves the collected start timestamps into `out`, encoded. In a log entry they precede the
+    /// float samples.
+    pub(super) fn drain_start_timestamps_into(&mut self, out: &mut Vec<u8>) {
         put_varint(out, self.starts.len() as u64);
         let mut last_row = 0;
         for RowStarts { row, inherit, listed } in self.starts.drain(..) {
@@ -173,7 +178,8 @@ impl RecordEncoder {
         }
     }
 
-    /// Drains the histograms and exemplars, which follow the rows, into `out`.
+    /// Moves the encoded histograms and exemplars into `out`. In a log entry they follow the float
+    /// samples.
     pub(super) fn drain_histograms_and_exemplars(&mut self, out: &mut Vec<u8>) {
         put_varint(out, self.n_histograms);
         out.append(&mut self.histograms);
@@ -189,17 +195,17 @@ pub(crate) struct RecordReader {
     last_timestamp_and_start: (i64, i64),
     previous_histograms: PreviousHistograms,
     last_exemplar_timestamp: i64,
-    check_hash: u64,
+    histogram_checksum: u64,
 }
 
 impl RecordReader {
     /// Returns the checksum of all histograms read so far.
-    pub(super) fn check_hash(&self) -> u64 {
-        self.check_hash
+    pub(super) fn histogram_checksum(&self) -> u64 {
+        self.histogram_checksum
     }
 
-    /// Decodes the next histogram. `applied` returns a slot's newest histogram in the shard's
-    /// state, which may be the base of the delta.
+    /// Decodes the next histogram. `applied` returns a series' newest histogram in the shard's
+    /// state, which may be the base of the delta encoding.
     pub(super) fn next_histogram(
         &mut self,
         reader: &mut Reader<'_>,
@@ -216,11 +222,12 @@ impl RecordReader {
             BASE_ENTRY => self.previous_histograms.get(&slot).cloned(),
             _ => return Err(reader.invalid_field("base of a histogram")),
         };
-        let histogram = Arc::new(read_histogram(reader, base.as_deref())?);
+        let histogram = Arc::new(decode_histogram(reader, base.as_deref())?);
         self.previous_histograms.insert(slot, Arc::clone(&histogram));
 
         let record = HistogramRecord { slot, timestamp, start, histogram };
-        self.check_hash = fold_hash(self.check_hash, hash_histogram_record(&record));
+        self.histogram_checksum =
+            mix_number_into_hash(self.histogram_checksum, hash_histogram_record(&record));
         Ok(record)
     }
 
@@ -232,13 +239,13 @@ impl RecordReader {
         let timestamp = self.last_exemplar_timestamp.wrapping_add(reader.read_signed_varint()?);
         self.last_exemplar_timestamp = timestamp;
         let value = f64::from_bits(reader.read_u64()?);
-        let labels = Labels::from_canonical(reader.read_bytes()?)
+        let labels = Labels::from_canonical_bytes(reader.read_bytes()?)
             .map_err(|_| reader.invalid_field("labels of an exemplar"))?;
         Ok((slot, Exemplar { labels, value, timestamp }))
     }
 }
 
-/// Decodes the output of [`RecordEncoder::drain_starts_into`].
+/// Decodes the output of [`RecordEncoder::drain_start_timestamps_into`].
 pub(super) fn read_start_timestamps(reader: &mut Reader<'_>) -> Result<Vec<RowStarts>, DecodeError> {
     let mut rows = Vec::new();
     let mut row = 0u32;
@@ -268,10 +275,10 @@ pub(super) fn read_start_timestamps(reader: &mut Reader<'_>) -> Result<Vec<RowSt
 /// Hashes all fields of a histogram record.
 fn hash_histogram_record(record: &HistogramRecord) -> u64 {
     let mut bytes = Vec::new();
-    put_histogram(None, &record.histogram, &mut bytes);
+    encode_histogram(None, &record.histogram, &mut bytes);
     let packed_slot = u64::from(record.slot.0) << 32 | u64::from(record.slot.1);
-    fold_hash(
-        fold_hash(fold_hash(xxh3_64(&bytes), packed_slot), record.timestamp as u64),
+    mix_number_into_hash(
+        mix_number_into_hash(mix_number_into_hash(xxh3_64(&bytes), packed_slot), record.timestamp as u64),
         record.start as u64,
     )
 }
@@ -280,21 +287,21 @@ fn hash_histogram_record(record: &HistogramRecord) -> u64 {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::histogram::tests::any_histogram;
+    use super::super::histogram::tests::arbitrary_histogram;
     use super::*;
 
     proptest! {
         #[test]
-        fn records_round_trip(
+        fn log_entry_records_round_trip(
             batches in prop::collection::vec(
                 (
-                    prop::collection::vec((0u32..3, 0u32..3, any::<i64>(), any::<i64>(), any_histogram()), 0..6),
+                    prop::collection::vec((0u32..3, 0u32..3, any::<i64>(), any::<i64>(), arbitrary_histogram()), 0..6),
                     prop::collection::vec((any::<i64>(), any::<u64>(), "[a-z]{0,5}"), 0..4),
                     prop::collection::vec(prop::collection::vec(-3i64..4, 0..9), 0..4),
                 ),
                 1..4,
             ),
-            applied in any_histogram(),
+            applied in arbitrary_histogram(),
         ) {
             let applied = Arc::new(applied);
             let mut encoder = RecordEncoder::default();
@@ -302,8 +309,8 @@ mod tests {
             let inherited = [0, 1, 2, 3, 1, 2, 3, 0, 1];
             for (histograms, exemplars, rows) in &batches {
                 for (row, starts) in (0..).zip(rows) {
-                    if let Some(starts) = RowStarts::from_starts(row, starts, Some(&inherited[..starts.len()])) {
-                        encoder.push_starts(starts);
+                    if let Some(starts) = RowStarts::from_start_timestamps(row, starts, Some(&inherited[..starts.len()])) {
+                        encoder.push_start_timestamps(starts);
                     }
                 }
                 for (source, slot, timestamp, start, histogram) in histograms {
@@ -317,7 +324,7 @@ mod tests {
                     let exemplar = Exemplar { labels, value: f64::from_bits(*bits), timestamp: *timestamp };
                     encoder.push_exemplar((7, 8), &exemplar);
                 }
-                encoder.drain_starts_into(&mut bytes);
+                encoder.drain_start_timestamps_into(&mut bytes);
                 encoder.drain_histograms_and_exemplars(&mut bytes);
             }
 
@@ -329,7 +336,7 @@ mod tests {
                     let slots: Vec<u32> = (0..expected.len() as u32).collect();
                     let mut found = vec![0; expected.len()];
                     if let Some(row_starts) = starts.iter().find(|s| s.row == row) {
-                        row_starts.resolve_starts(&slots, |slot| inherited[slot as usize], &mut found).unwrap();
+                        row_starts.resolve_start_timestamps(&slots, |slot| inherited[slot as usize], &mut found).unwrap();
                     }
                     prop_assert_eq!(&found, expected);
                 }
@@ -344,16 +351,16 @@ mod tests {
                 let _ = histograms;
             }
             prop_assert!(reader.is_empty());
-            prop_assert_eq!(records.check_hash(), encoder.check_hash());
+            prop_assert_eq!(records.histogram_checksum(), encoder.histogram_checksum());
         }
     }
 
     #[test]
-    fn unchanged_start_timestamps_are_not_listed() {
-        let same = RowStarts::from_starts(4, &[5, 5, 6], Some(&[5, 5, 6])).unwrap();
+    fn unchanged_start_timestamps_are_not_stored_explicitly() {
+        let same = RowStarts::from_start_timestamps(4, &[5, 5, 6], Some(&[5, 5, 6])).unwrap();
         assert_eq!((same.inherit, same.listed.len()), (true, 0));
-        assert_eq!(RowStarts::from_starts(4, &[0, 0], Some(&[5, 5])), None);
-        let fresh = RowStarts::from_starts(0, &[5, 0], None).unwrap();
+        assert_eq!(RowStarts::from_start_timestamps(4, &[0, 0], Some(&[5, 5])), None);
+        let fresh = RowStarts::from_start_timestamps(0, &[5, 0], None).unwrap();
         assert_eq!((fresh.inherit, fresh.listed), (false, vec![(0, 5)]));
     }
 }

@@ -1,37 +1,40 @@
-//! The encoding of rows. A row has one source, one timestamp, a set of slots, and their values
-//! relative to a base.
+//! The encoding of rows in log entries. A row holds the samples of one source (a target's series)
+//! at one timestamp: a set of slots (series indexes within the source), and their values relative
+//! to a base.
 
 use crate::codec::{DecodeError, Reader, put_signed_varint, put_varint};
 
 use super::values::{self, ValueScratch};
 
-/// The base values against which a row's values are delta-encoded.
+/// The base values against which the sample values of a row (one target's samples at one timestamp)
+/// are delta-encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Base {
-    /// The row's values are encoded in full, as deltas from 0.
+    /// The sample values are encoded in full, as deltas from 0.
     Absolute,
-    /// The row's values are deltas from each slot's last applied value, as of the time when
-    /// `revision` rows had been applied to the source.
+    /// The sample values are deltas from each series' last applied value, as of the time when
+    /// `revision` rows of samples had been applied to the scrape source.
     Applied {
-        /// The number of rows applied to the source before this row.
+        /// The number of sample rows that were applied to the scrape source before this row.
         revision: u64,
     },
-    /// The row's values are deltas from the previous row of the log entry, which has the same
-    /// source. Slots that are missing from that row have the base 0.
+    /// The sample values are deltas from the previous row of samples in the log entry, which has
+    /// the same scrape source. Series that are missing from that row have the base 0.
     Previous,
 }
 
-/// The set of slots in a row.
+/// The series that have a sample in a row, as slots (indexes within their scrape source).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RowSet {
-    /// The row has the same slots as the last row applied to the source. Only valid with
-    /// [`Base::Applied`].
+    /// The row has samples for the same series as the last row applied to its scrape source. Only
+    /// valid with [`Base::Applied`].
     Same,
-    /// The row lists its slots explicitly, in ascending order.
+    /// The row lists the slots (indexes) of its series explicitly, in ascending order.
     Slots(Vec<u32>),
 }
 
-/// The fields of a row that precede its values.
+/// The header of an encoded row (one target's samples at one timestamp), which precedes the sample
+/// values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RowHeader {
     pub(crate) source: u32,
@@ -42,7 +45,7 @@ pub(crate) struct RowHeader {
 
 /// Adds a number to a running hash of decoded values.
 #[inline]
-pub(crate) fn fold_hash(hash: u64, number: u64) -> u64 {
+pub(crate) fn mix_number_into_hash(hash: u64, number: u64) -> u64 {
     (hash.rotate_left(5) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
@@ -57,14 +60,15 @@ pub(crate) struct RowEncoder {
     bytes: Vec<u8>,
     count: u64,
     last_timestamp: i64,
-    check_hash: u64,
+    rows_checksum: u64,
     scratch: ValueScratch,
 }
 
 impl RowEncoder {
-    /// Adds a row. `slots` must be ascending and as long as `bases` and `values` (float bits).
-    /// `has_same_slots` means that the slots equal those of the last row applied to the source.
-    pub(crate) fn push(
+    /// Encodes a row: the samples of one scrape source at one timestamp. `slots` (series indexes)
+    /// must be ascending and as long as `bases` and `values` (float bits). `has_same_slots` means
+    /// that the slots equal those of the last row applied to the source.
+    pub(crate) fn encode_sample_row(
         &mut self,
         (source, timestamp): (u32, i64),
         base: Base,
@@ -125,11 +129,14 @@ impl RowEncoder {
         }
 
         values::encode(bases, values, &mut self.scratch, out);
-        let mut hash = fold_hash(fold_hash(self.check_hash, u64::from(source)), timestamp as u64);
+        let mut hash = mix_number_into_hash(
+            mix_number_into_hash(self.rows_checksum, u64::from(source)),
+            timestamp as u64,
+        );
         for (slot, value) in slots.iter().zip(values) {
-            hash = fold_hash(hash, value.wrapping_add(u64::from(*slot)));
+            hash = mix_number_into_hash(hash, value.wrapping_add(u64::from(*slot)));
         }
-        self.check_hash = hash;
+        self.rows_checksum = hash;
     }
 
     /// Returns the number of rows in the current batch.
@@ -139,19 +146,21 @@ impl RowEncoder {
 
     /// Adds the start timestamps of the most recently added row to the checksum.
     pub(crate) fn hash_start_timestamps(&mut self, starts: &[i64]) {
-        self.check_hash = starts.iter().fold(self.check_hash, |check, start| fold_hash(check, *start as u64));
+        self.rows_checksum =
+            starts.iter().fold(self.rows_checksum, |check, start| mix_number_into_hash(check, *start as u64));
     }
 
-    /// Drains the rows of the current batch into `out`, preceded by their count.
-    pub(super) fn drain_into(&mut self, out: &mut Vec<u8>) {
+    /// Moves the encoded sample rows of the current write batch into `out`, preceded by their
+    /// count.
+    pub(super) fn drain_encoded_rows_into(&mut self, out: &mut Vec<u8>) {
         put_varint(out, self.count);
         out.append(&mut self.bytes);
         self.count = 0;
     }
 
     /// Returns the checksum of all rows added to the log entry.
-    pub(super) fn check_hash(&self) -> u64 {
-        self.check_hash
+    pub(super) fn rows_checksum(&self) -> u64 {
+        self.rows_checksum
     }
 
     /// Returns whether the current batch has no rows.
@@ -161,8 +170,8 @@ impl RowEncoder {
 }
 
 impl RowHeader {
-    /// Reads the header of the next row. `last_timestamp` is that of the previous row in the entry,
-    /// or 0 for the first row.
+    /// Reads the header of the next row of samples. `last_timestamp` is that of the previous row in
+    /// the log entry, or 0 for the first row.
     pub(crate) fn decode(reader: &mut Reader<'_>, last_timestamp: i64) -> Result<Self, DecodeError> {
         let source = reader.read_varint32("source")?;
         let timestamp = last_timestamp.wrapping_add(reader.read_signed_varint()?);
@@ -209,8 +218,8 @@ impl RowHeader {
             SET_SPAN => {
                 let first = reader.read_varint32("slot")?;
                 let count = reader.read_varint32("slot count")?;
-                // Bounds the count by the input size: each slot takes at least one bit in the
-                // bitmap of changed values.
+                // Bound the series count by the input size: each series takes at least one bit in
+                // the bitmap of changed values.
                 if count as usize > reader.remaining_len().saturating_mul(8) {
                     return Err(reader.invalid_field("slot count"));
                 }
@@ -247,10 +256,10 @@ mod tests {
                 let slots: Vec<u32> = cells.keys().copied().collect();
                 let values: Vec<u64> = cells.values().copied().collect();
                 let bases = vec![5; slots.len()];
-                encoder.push((*source, *timestamp), base_of(*kind), &slots, false, (&bases, &values));
+                encoder.encode_sample_row((*source, *timestamp), base_of(*kind), &slots, false, (&bases, &values));
             }
             let mut bytes = Vec::new();
-            encoder.drain_into(&mut bytes);
+            encoder.drain_encoded_rows_into(&mut bytes);
 
             let mut reader = Reader::new(&bytes);
             prop_assert_eq!(reader.read_varint().unwrap(), rows.len() as u64);

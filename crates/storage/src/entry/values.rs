@@ -1,5 +1,6 @@
-//! Encodes the values of a row relative to base values: one "changed" bit per slot, a four-bit code
-//! per changed value, and the bytes that the code specifies. Lossless for every bit pattern.
+//! Encodes the values of a row (one target's samples at one timestamp) relative to base values: one
+//! "changed" bit per series, a four-bit code per changed value, and the bytes that the code
+//! specifies. Lossless for every bit pattern.
 //!
 //! | code | meaning | bytes |
 //! |---|---|---|
@@ -61,7 +62,7 @@ pub(crate) fn decode(reader: &mut Reader<'_>, bases: &[u64], out: &mut Vec<u64>)
         let Some(pair) = codes.get(n_decoded / 2) else { return Err(reader.invalid_field("changed bit")) };
         let code = pair >> (4 * (n_decoded % 2)) & 15;
         n_decoded += 1;
-        out.push(apply_delta(
+        out.push(decode_float_delta(
             base,
             code,
             reader.read_uint_le(usize::from(PAYLOAD_LENGTHS[usize::from(code)]))?,
@@ -79,7 +80,7 @@ fn encode_delta(base: u64, value: u64) -> (u8, u64) {
     let value_float = f64::from_bits(value);
     if let (Some(from), Some(to)) = (as_exact_integer(base_float), as_exact_integer(value_float)) {
         let delta = zigzag(to - from);
-        match significant_bytes(delta) {
+        match significant_byte_count(delta) {
             0..=1 => return (0, delta),
             2 => return (1, delta),
             3 => return (2, delta),
@@ -92,7 +93,7 @@ fn encode_delta(base: u64, value: u64) -> (u8, u64) {
             (as_scaled_integer(base_float, 1e3), as_scaled_integer(value_float, 1e3))
         {
             let delta = zigzag(to - from);
-            match significant_bytes(delta) {
+            match significant_byte_count(delta) {
                 0..=1 => return (5, delta),
                 2 => return (6, delta),
                 3..=4 => return (7, delta),
@@ -103,7 +104,7 @@ fn encode_delta(base: u64, value: u64) -> (u8, u64) {
             (as_scaled_integer(base_float, 1e6), as_scaled_integer(value_float, 1e6))
         {
             let delta = zigzag(to - from);
-            match significant_bytes(delta) {
+            match significant_byte_count(delta) {
                 0..=3 => return (8, delta),
                 4..=5 => return (9, delta),
                 _ => {}
@@ -122,11 +123,11 @@ fn encode_delta(base: u64, value: u64) -> (u8, u64) {
     }
 }
 
-fn apply_delta(base: u64, code: u8, payload: u64) -> u64 {
+fn decode_float_delta(base: u64, code: u8, payload: u64) -> u64 {
     let base_float = f64::from_bits(base);
     let add_delta = |from: Option<i64>, scale: f64| {
-        // A base that does not fit the delta's code yields a wrong value, which the log entry's
-        // checksum detects.
+        // A base value that is not an integer at the delta's scale decodes to a wrong value, which
+        // the log entry's checksum detects.
         (from.unwrap_or(0).wrapping_add(unzigzag(payload)) as f64 / scale).to_bits()
     };
     match code {
@@ -140,7 +141,7 @@ fn apply_delta(base: u64, code: u8, payload: u64) -> u64 {
     }
 }
 
-fn significant_bytes(value: u64) -> u32 {
+fn significant_byte_count(value: u64) -> u32 {
     8 - value.leading_zeros() / 8
 }
 

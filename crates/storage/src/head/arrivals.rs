@@ -1,5 +1,5 @@
-//! The arrival times of delayed samples, by the shard's clock. The timestamps of imported samples
-//! do not show whether their series or their day is still being written.
+//! The times at which delayed samples arrived at the shard. They are needed because the timestamps
+//! of imported samples do not show whether their series or their day is still being written.
 //!
 //! This is not stored and has no effect on apply: only the leader's choice of series to evict and each replica's background
 //! work read it. After a restart a series may be evicted, or a day sealed, once more than necessary.
@@ -20,9 +20,15 @@ pub(crate) const QUIET_MS: i64 = 600_000;
 pub(crate) struct DayArrivals(BTreeMap<i64, i64>);
 
 impl Head {
-    /// Records that samples of `slots` with this `timestamp` arrived at `clock`, if they are
-    /// delayed.
-    pub(crate) fn record_arrival(&mut self, source: u32, slots: &[u32], timestamp: i64, clock: i64) {
+    /// Records `clock` as the arrival time of the series in `slots`, if their sample `timestamp` is
+    /// more than [`DELAYED_MS`] older than `clock`.
+    pub(crate) fn record_delayed_sample_arrival(
+        &mut self,
+        source: u32,
+        slots: &[u32],
+        timestamp: i64,
+        clock: i64,
+    ) {
         if timestamp >= clock.saturating_sub(DELAYED_MS) {
             return;
         }
@@ -42,8 +48,8 @@ impl Head {
             && arrived.is_none_or(|at| clock.abs_diff(*at) >= QUIET_MS.unsigned_abs())
     }
 
-    /// Returns when the series of a slot was last written: the timestamp of its newest sample, or
-    /// the arrival time of a delayed one.
+    /// Returns when a series was last written: the timestamp of its newest sample, or the arrival
+    /// time of a delayed one.
     ///
     /// The arrival time no longer counts once an import has moved past the series. Otherwise the
     /// head would hold all series that ever existed in the months of history that are imported
@@ -53,7 +59,11 @@ impl Head {
         let last = source.slots[slot].last_timestamp;
         match source.arrivals.get(slot) {
             Some(&arrived) if arrived > last && !is_far_future(arrived, self.clock) => {
-                if self.day_arrivals.has_import_moved_past(day_of(last), arrived) { last } else { arrived }
+                if self.day_arrivals.has_import_moved_past_day(day_of(last), arrived) {
+                    last
+                } else {
+                    arrived
+                }
             }
             _ => last,
         }
@@ -71,7 +81,7 @@ impl DayArrivals {
 
     /// Returns whether an import has moved on to later days, so that a series whose newest sample
     /// is in `day` and arrived at time `arrived` will not get more samples.
-    fn has_import_moved_past(&self, day: i64, arrived: i64) -> bool {
+    fn has_import_moved_past_day(&self, day: i64, arrived: i64) -> bool {
         let last_nearby_arrival = self.0.range(day..=day + 1).map(|(_, at)| *at).fold(arrived, i64::max);
         self.0.range(day + 2..).any(|(_, at)| *at >= last_nearby_arrival.saturating_add(QUIET_MS))
     }

@@ -30,13 +30,13 @@ impl ExemplarBudget {
 
     /// Changes the node-wide exemplar limit. Shards above their share drop exemplars on their next
     /// insert and in the background.
-    pub(crate) fn set_limit(&self, max: usize) {
+    pub(crate) fn set_exemplar_limit(&self, max: usize) {
         self.max.store(max, Ordering::Relaxed);
     }
 
     /// Returns whether a shard with `shard_exemplars` exemplars must drop some: the node is over
     /// the limit, and the shard has more than an equal share.
-    fn is_exceeded_by(&self, shard_exemplars: usize) -> bool {
+    fn must_shard_drop_exemplars(&self, shard_exemplars: usize) -> bool {
         let max = self.max.load(Ordering::Relaxed);
         let used = self.used.load(Ordering::Relaxed);
         used > max && shard_exemplars > max / self.shards.load(Ordering::Relaxed).max(1)
@@ -62,16 +62,18 @@ pub(crate) enum ExemplarDecision {
     OutOfOrder,
 }
 
-/// The tenant number and source id that an exemplar belongs to.
+/// The tenant number and the id of the source (the series of one target) that an exemplar belongs
+/// to.
 type Owner = (u32, u32);
 
 /// The exemplars of all tenants.
 #[derive(Debug)]
 pub(crate) struct Exemplars {
     tenants: BTreeMap<u32, TenantExemplars>,
-    /// The numbers of the exemplars that are visible to queries, ascending for each owner.
+    /// The sequence numbers of the exemplars that are visible to queries, ascending for each tenant
+    /// and source (the series of one target).
     visible: HashMap<Owner, VecDeque<u64>>,
-    /// The keys of `visible` (tenant and source), ordered by their number of visible exemplars.
+    /// The keys of `visible`, ordered by their number of visible exemplars.
     by_size: BTreeSet<(usize, Owner)>,
     n_visible: usize,
     /// The tenant and number of each exemplar removed since the last flush.
@@ -109,7 +111,7 @@ impl TenantExemplars {
     }
 
     /// Returns the lowest exemplar number that is used for duplicate and order checks.
-    fn window_start(&self) -> u64 {
+    fn oldest_exemplar_number_checked_for_duplicates(&self) -> u64 {
         self.next_number.saturating_sub(WINDOW)
     }
 }
@@ -147,7 +149,7 @@ impl Exemplars {
     ) -> ExemplarDecision {
         let Some(tenant_exemplars) = self.tenants.get(&tenant) else { return ExemplarDecision::New };
         let Some(numbers) = tenant_exemplars.by_series.get(&series_ref) else { return ExemplarDecision::New };
-        let window_start = tenant_exemplars.window_start();
+        let window_start = tenant_exemplars.oldest_exemplar_number_checked_for_duplicates();
         let newest_first = || {
             let in_window = numbers.iter().rev().take_while(move |number| **number >= window_start);
             in_window
@@ -172,8 +174,14 @@ impl Exemplars {
         if is_older { ExemplarDecision::OutOfOrder } else { ExemplarDecision::New }
     }
 
-    /// Adds a new exemplar to a series of `source` and returns its number.
-    pub(crate) fn push(&mut self, tenant: u32, source: u32, series_ref: u64, exemplar: Exemplar) -> u64 {
+    /// Adds a new exemplar to the series `series_ref` and returns the exemplar's sequence number.
+    pub(crate) fn append_exemplar(
+        &mut self,
+        tenant: u32,
+        source: u32,
+        series_ref: u64,
+        exemplar: Exemplar,
+    ) -> u64 {
         let number = self.tenants.entry(tenant).or_default().next_number;
         self.insert_numbered_exemplar((tenant, source), NumberedExemplar { number, series_ref, exemplar });
         number
@@ -188,7 +196,7 @@ impl Exemplars {
 
         // Removes the exemplar that is now too old for duplicate and order checks, unless it is
         // still visible to queries.
-        let expired = tenant_exemplars.window_start().checked_sub(1);
+        let expired = tenant_exemplars.oldest_exemplar_number_checked_for_duplicates().checked_sub(1);
         if let Some(expired) = expired.filter(|expired| {
             tenant_exemplars.by_number.get(expired).is_some_and(|stored| !stored.is_visible)
         }) {
@@ -199,13 +207,13 @@ impl Exemplars {
         self.update_visible_exemplars(owner, |numbers| numbers.push_back(number));
         self.n_visible += 1;
         self.budget.used.fetch_add(1, Ordering::Relaxed);
-        self.trim_to_budget();
+        self.drop_exemplars_over_limit();
     }
 
-    /// Drops exemplars while the shard is over its budget, always the oldest one of the source that
-    /// has the most.
-    pub(crate) fn trim_to_budget(&mut self) {
-        while self.budget.is_exceeded_by(self.n_visible) {
+    /// Drops exemplars while the shard is over its share of the exemplar limit, always the oldest
+    /// one of the source (the series of one target) that has the most.
+    pub(crate) fn drop_exemplars_over_limit(&mut self) {
+        while self.budget.must_shard_drop_exemplars(self.n_visible) {
             let Some((_, owner)) = self.by_size.last().copied() else { return };
             let mut oldest = None;
             self.update_visible_exemplars(owner, |numbers| oldest = numbers.pop_front());
@@ -215,7 +223,7 @@ impl Exemplars {
             let (Some(number), Some(tenant_exemplars)) = (oldest, self.tenants.get_mut(&owner.0)) else {
                 continue;
             };
-            if number < tenant_exemplars.window_start() {
+            if number < tenant_exemplars.oldest_exemplar_number_checked_for_duplicates() {
                 tenant_exemplars.remove(number);
                 self.removed.push((owner.0, number));
             } else if let Some(stored) = tenant_exemplars.by_number.get_mut(&number) {
@@ -241,7 +249,7 @@ impl Exemplars {
     }
 
     /// Returns the visible exemplars of `tenant` with timestamps in `range`, in arrival order.
-    pub(crate) fn visible_in_range(
+    pub(crate) fn visible_exemplars_in_range(
         &self,
         tenant: u32,
         range: TimeRange,
@@ -252,18 +260,19 @@ impl Exemplars {
         visible.filter(move |numbered| range.contains(numbered.exemplar.timestamp))
     }
 
-    /// Takes the tenant and number of each exemplar removed since the last call.
-    pub(crate) fn take_removed(&mut self) -> Vec<(u32, u64)> {
+    /// Takes the tenant and sequence number of each exemplar removed since the last call.
+    pub(crate) fn take_removed_exemplar_ids(&mut self) -> Vec<(u32, u64)> {
         std::mem::take(&mut self.removed)
     }
 
-    /// Puts back the result of [`Self::take_removed`] after a failed flush, because those exemplars
-    /// are still stored.
-    pub(crate) fn restore_removed(&mut self, removed: Vec<(u32, u64)>) {
+    /// Puts back the result of [`Self::take_removed_exemplar_ids`] after a failed flush, because
+    /// those exemplars are still stored.
+    pub(crate) fn restore_removed_exemplar_ids(&mut self, removed: Vec<(u32, u64)>) {
         self.removed.extend(removed);
     }
 
-    /// Loads all exemplars of a tenant, in any order, each with the source of its series.
+    /// Loads all exemplars of a tenant, in any order, each with the id of its source (the series of
+    /// one target).
     pub(crate) fn load_tenant_exemplars(&mut self, tenant: u32, mut exemplars: Vec<(u32, NumberedExemplar)>) {
         exemplars.sort_by_key(|(_, numbered)| numbered.number);
         for (source, numbered) in exemplars {
@@ -294,8 +303,8 @@ mod tests {
         Exemplar { labels: Labels::from_pairs([("id", id)]).unwrap(), value, timestamp }
     }
 
-    fn visible_timestamps(exemplars: &Exemplars, tenant: u32) -> Vec<i64> {
-        exemplars.visible_in_range(tenant, TimeRange::ALL).map(|n| n.exemplar.timestamp).collect()
+    fn visible_exemplar_timestamps(exemplars: &Exemplars, tenant: u32) -> Vec<i64> {
+        exemplars.visible_exemplars_in_range(tenant, TimeRange::ALL).map(|n| n.exemplar.timestamp).collect()
     }
 
     #[test]
@@ -303,8 +312,8 @@ mod tests {
         let mut exemplars = Exemplars::default();
         let first = exemplar_with_id(10, 1.0, "a");
         assert_eq!(exemplars.classify_exemplar(0, 7, &first), ExemplarDecision::New);
-        exemplars.push(0, 1, 7, first.clone());
-        exemplars.push(0, 1, 7, exemplar_with_id(20, 5.0, "b"));
+        exemplars.append_exemplar(0, 1, 7, first.clone());
+        exemplars.append_exemplar(0, 1, 7, exemplar_with_id(20, 5.0, "b"));
 
         assert_eq!(
             exemplars.classify_exemplar(0, 7, &first),
@@ -342,7 +351,7 @@ mod tests {
 
     /// Replicas must classify exemplars identically, however many exemplars each of them keeps.
     #[test]
-    fn classification_does_not_depend_on_the_budget() {
+    fn exemplar_duplicate_and_order_checks_do_not_depend_on_the_limit() {
         let budgets = [0, 10, 20_000, usize::MAX].map(ExemplarBudget::new);
         let mut replicas = budgets.map(Exemplars::new);
         for i in 0..WINDOW as i64 * 2 {
@@ -353,7 +362,7 @@ mod tests {
             assert!(decisions.iter().all(|j| *j == decisions[0]), "{i}: {decisions:?}");
             if decisions[0] == ExemplarDecision::New {
                 for e in &mut replicas {
-                    e.push(0, 1, reference, next.clone());
+                    e.append_exemplar(0, 1, reference, next.clone());
                 }
             }
         }
@@ -363,67 +372,73 @@ mod tests {
         let old = exemplar_with_id(i64::MAX, 0.0, "x");
         let mut replicas = [0, usize::MAX].map(|max| Exemplars::new(ExemplarBudget::new(max)));
         for e in &mut replicas {
-            e.push(0, 1, 99, old.clone());
+            e.append_exemplar(0, 1, 99, old.clone());
             for i in 0..WINDOW as i64 {
-                e.push(0, 1, 1, exemplar_with_id(i, 0.0, "x"));
+                e.append_exemplar(0, 1, 1, exemplar_with_id(i, 0.0, "x"));
             }
             assert_eq!(e.classify_exemplar(0, 99, &exemplar_with_id(5, 0.0, "x")), ExemplarDecision::New);
         }
         assert_eq!(
-            visible_timestamps(&replicas[1], 0).len() as u64,
+            visible_exemplar_timestamps(&replicas[1], 0).len() as u64,
             WINDOW + 1,
             "an exemplar outside the window stays visible if the budget allows"
         );
-        assert_eq!(visible_timestamps(&replicas[0], 0).len(), 0);
+        assert_eq!(visible_exemplar_timestamps(&replicas[0], 0).len(), 0);
     }
 
     #[test]
-    fn busy_source_does_not_evict_exemplars_of_quiet_ones() {
+    fn busy_target_does_not_evict_exemplars_of_quiet_targets() {
         let budget = ExemplarBudget::new(100);
         let mut exemplars = Exemplars::new(Arc::clone(&budget));
-        exemplars.push(0, 1, 1, exemplar_with_id(0, 0.0, "quiet"));
+        exemplars.append_exemplar(0, 1, 1, exemplar_with_id(0, 0.0, "quiet"));
         for i in 1..1000 {
-            exemplars.push(0, 2, 2, exemplar_with_id(i, 0.0, "busy"));
+            exemplars.append_exemplar(0, 2, 2, exemplar_with_id(i, 0.0, "busy"));
         }
-        let remaining = visible_timestamps(&exemplars, 0);
+        let remaining = visible_exemplar_timestamps(&exemplars, 0);
         assert_eq!((remaining.len(), remaining[0], remaining[1]), (100, 0, 901));
 
         // Two shards share the exemplar limit, and each is guaranteed half of it.
         let mut other = Exemplars::new(Arc::clone(&budget));
         for i in 0..60 {
-            other.push(0, 1, 1, exemplar_with_id(i, 0.0, "x"));
+            other.append_exemplar(0, 1, 1, exemplar_with_id(i, 0.0, "x"));
         }
-        exemplars.trim_to_budget();
-        other.trim_to_budget();
-        assert_eq!((visible_timestamps(&exemplars, 0).len(), visible_timestamps(&other, 0).len()), (50, 50));
+        exemplars.drop_exemplars_over_limit();
+        other.drop_exemplars_over_limit();
+        assert_eq!(
+            (visible_exemplar_timestamps(&exemplars, 0).len(), visible_exemplar_timestamps(&other, 0).len()),
+            (50, 50)
+        );
 
-        budget.set_limit(10);
-        exemplars.trim_to_budget();
-        other.trim_to_budget();
-        assert_eq!((visible_timestamps(&exemplars, 0).len(), visible_timestamps(&other, 0).len()), (5, 5));
+        budget.set_exemplar_limit(10);
+        exemplars.drop_exemplars_over_limit();
+        other.drop_exemplars_over_limit();
+        assert_eq!(
+            (visible_exemplar_timestamps(&exemplars, 0).len(), visible_exemplar_timestamps(&other, 0).len()),
+            (5, 5)
+        );
 
         drop(other);
         for i in 0..9 {
-            exemplars.push(0, 1, 1, exemplar_with_id(2000 + i, 0.0, "x"));
+            exemplars.append_exemplar(0, 1, 1, exemplar_with_id(2000 + i, 0.0, "x"));
         }
-        assert_eq!(visible_timestamps(&exemplars, 0).len(), 10);
+        assert_eq!(visible_exemplar_timestamps(&exemplars, 0).len(), 10);
     }
 
     #[test]
     fn loaded_exemplars_equal_the_stored_ones() {
         let mut exemplars = Exemplars::default();
         for i in 0..WINDOW as i64 + 3 {
-            exemplars.push(0, 0, u64::from(i >= 2), exemplar_with_id(i, 0.0, "x"));
+            exemplars.append_exemplar(0, 0, u64::from(i >= 2), exemplar_with_id(i, 0.0, "x"));
         }
 
         let mut stored: Vec<(u32, NumberedExemplar)> =
-            exemplars.visible_in_range(0, TimeRange::ALL).map(|n| (0, n.clone())).collect();
+            exemplars.visible_exemplars_in_range(0, TimeRange::ALL).map(|n| (0, n.clone())).collect();
         stored.reverse();
         let mut loaded = Exemplars::default();
         loaded.load_tenant_exemplars(0, stored);
 
-        assert_eq!(visible_timestamps(&loaded, 0), visible_timestamps(&exemplars, 0));
-        assert_eq!(loaded.push(0, 0, 9, exemplar_with_id(1, 1.0, "y")), WINDOW + 3);
+        assert_eq!(visible_exemplar_timestamps(&loaded, 0), visible_exemplar_timestamps(&exemplars, 0));
+        assert_eq!(loaded.append_exemplar(0, 0, 9, exemplar_with_id(1, 1.0, "y")), WINDOW + 3);
         assert_eq!(
             loaded.classify_exemplar(0, 0, &exemplar_with_id(-5, 0.0, "x")),
             ExemplarDecision::New,

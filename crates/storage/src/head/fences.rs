@@ -19,15 +19,15 @@ pub(crate) struct Fences {
 }
 
 impl Fences {
-    /// Returns whether a newer owner has taken over the bucket of `token` by the time its scrape
-    /// was due.
+    /// Returns whether the scrape that carries the fencing `token` must be rejected, because a
+    /// newer owner had taken over its bucket of targets by the time it was due.
     pub(crate) fn rejects_token(&self, token: &FencingToken) -> bool {
         let fences = self.buckets.get(&token.bucket);
         fences.into_iter().flatten().any(|(epoch, from)| *epoch > token.epoch && token.due >= *from)
     }
 
     /// Returns whether `fence` or a stricter one is already recorded.
-    pub(crate) fn contains_fence(&self, fence: &Fence) -> bool {
+    pub(crate) fn contains_scrape_fence(&self, fence: &Fence) -> bool {
         let is_fenced = |bucket: &u16| {
             let fences = self.buckets.get(bucket);
             fences.into_iter().flatten().any(|(epoch, from)| *epoch == fence.epoch && *from <= fence.from)
@@ -35,8 +35,9 @@ impl Fences {
         fence.buckets.iter().all(is_fenced)
     }
 
-    /// Adds `fence`. An existing fence of the same epoch never becomes weaker.
-    pub(crate) fn add_fence(&mut self, fence: &Fence) {
+    /// Adds a `fence` against scrapes by former target owners. If one with the same epoch exists,
+    /// the earlier start time is kept.
+    pub(crate) fn add_scrape_fence(&mut self, fence: &Fence) {
         for bucket in &fence.buckets {
             let fences = self.buckets.entry(*bucket).or_default();
             match fences.binary_search_by_key(&fence.epoch, |(epoch, _)| *epoch) {
@@ -62,7 +63,7 @@ impl Fences {
 mod tests {
     use super::*;
 
-    fn fence_for_bucket_7(epoch: u64, from: i64) -> Fence {
+    fn scrape_fence_for_target_bucket_7(epoch: u64, from: i64) -> Fence {
         Fence { buckets: vec![7], epoch, from }
     }
 
@@ -74,7 +75,7 @@ mod tests {
     fn older_owners_may_write_scrapes_due_before_the_fence() {
         let mut fences = Fences::default();
         assert!(!is_scrape_rejected(&fences, 0, 1000));
-        fences.add_fence(&fence_for_bucket_7(5, 100));
+        fences.add_scrape_fence(&scrape_fence_for_target_bucket_7(5, 100));
         assert!(
             is_scrape_rejected(&fences, 4, 100)
                 && !is_scrape_rejected(&fences, 4, 99)
@@ -83,7 +84,7 @@ mod tests {
         assert!(!fences.rejects_token(&FencingToken { bucket: 8, epoch: 0, due: 1000 }), "another bucket");
         // A scraper whose epoch is below those of both fences is rejected from the start time of
         // the earlier fence.
-        fences.add_fence(&fence_for_bucket_7(9, 200));
+        fences.add_scrape_fence(&scrape_fence_for_target_bucket_7(9, 200));
         assert!(
             is_scrape_rejected(&fences, 4, 150)
                 && !is_scrape_rejected(&fences, 5, 150)
@@ -92,22 +93,25 @@ mod tests {
     }
 
     #[test]
-    fn fences_never_become_weaker() {
+    fn former_scrape_owners_stay_rejected_when_fences_are_added_or_merged() {
         let mut fences = Fences::default();
-        fences.add_fence(&fence_for_bucket_7(5, 100));
+        fences.add_scrape_fence(&scrape_fence_for_target_bucket_7(5, 100));
         assert!(
-            fences.contains_fence(&fence_for_bucket_7(5, 100))
-                && fences.contains_fence(&fence_for_bucket_7(5, 120))
-                && !fences.contains_fence(&fence_for_bucket_7(5, 90))
+            fences.contains_scrape_fence(&scrape_fence_for_target_bucket_7(5, 100))
+                && fences.contains_scrape_fence(&scrape_fence_for_target_bucket_7(5, 120))
+                && !fences.contains_scrape_fence(&scrape_fence_for_target_bucket_7(5, 90))
         );
         assert!(
-            !fences.contains_fence(&fence_for_bucket_7(6, 120))
-                && !fences.contains_fence(&Fence { buckets: vec![7, 8], ..fence_for_bucket_7(5, 100) })
+            !fences.contains_scrape_fence(&scrape_fence_for_target_bucket_7(6, 120))
+                && !fences.contains_scrape_fence(&Fence {
+                    buckets: vec![7, 8],
+                    ..scrape_fence_for_target_bucket_7(5, 100)
+                })
         );
-        fences.add_fence(&fence_for_bucket_7(5, 120));
+        fences.add_scrape_fence(&scrape_fence_for_target_bucket_7(5, 120));
         assert!(is_scrape_rejected(&fences, 4, 100));
         for epoch in 6..20 {
-            fences.add_fence(&fence_for_bucket_7(epoch, epoch as i64 * 100));
+            fences.add_scrape_fence(&scrape_fence_for_target_bucket_7(epoch, epoch as i64 * 100));
         }
         assert_eq!(fences.iter().count(), MAX_FENCES_PER_BUCKET);
         assert!(

@@ -1,8 +1,9 @@
-//! The data of a source's samples other than floats: native histograms and start timestamps.
+//! The native histograms and start timestamps of the series of one target (a source).
 //!
-//! A histogram has a cell in the tile like a float, but the cell only marks the sample's presence; the histogram itself is
-//! stored here. Start timestamps rarely change between samples, so only their changes are kept. Most sources have neither
-//! and do not have this structure.
+//! A histogram has a cell in the tile (the unsealed samples) like a float, but the cell only marks
+//! the sample's presence; the histogram itself is stored here. Start timestamps rarely change
+//! between samples, so only their changes are kept. Most sources have neither and do not have this
+//! structure.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -12,29 +13,30 @@ use model::seam::SeriesData;
 
 use super::slots::iter_set_bits;
 
-/// The size in bytes of the open tile's histograms at which the tile is sealed, regardless of its
-/// row count.
+/// The size in bytes of the unsealed histograms at which their tile (a target's recent samples) is
+/// sealed into chunks, regardless of its row count.
 const MAX_OPEN_BYTES: usize = 4 << 20;
 
-/// The native histograms and start timestamps of a source's samples.
+/// The native histograms and start timestamps of the series of one target (a source).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Extras {
-    /// The histograms and start timestamps of each series, indexed by slot.
+    /// The histograms and start timestamps of each series, indexed by its slot (its position among
+    /// the target's series).
     slots: Vec<Option<Box<SlotExtras>>>,
-    /// The memory used by the open tile's histograms, in bytes.
+    /// The memory used by the histograms that are not sealed into chunks yet, in bytes.
     open_bytes: usize,
 }
 
 #[derive(Clone, Debug, Default)]
 struct SlotExtras {
-    /// The start timestamp of the slot's newest sample, or 0 if it is unknown.
+    /// The start timestamp of the series' newest sample, or 0 if it is unknown.
     start: i64,
-    /// The slot's newest sample if it is a histogram, or `None` if it is a float.
+    /// The series' newest sample if it is a histogram, or `None` if it is a float.
     newest_histogram: Option<Arc<Histogram>>,
-    /// The changes of the start timestamp in the open tile, as (sample timestamp, new start). The
-    /// start is 0 before the first change.
+    /// The changes of the start timestamp among the series' unsealed samples, as (sample timestamp,
+    /// new start). The start is 0 before the first change.
     start_changes: Vec<(i64, i64)>,
-    /// The histograms of the open tile, ascending by timestamp.
+    /// The series' histograms that are not sealed into chunks yet, ascending by timestamp.
     histograms: Vec<(i64, Arc<Histogram>)>,
 }
 
@@ -48,11 +50,11 @@ impl SlotExtras {
 }
 
 impl Extras {
-    fn slot_extras(&self, slot: u32) -> Option<&SlotExtras> {
+    fn series_histograms_and_start_timestamps(&self, slot: u32) -> Option<&SlotExtras> {
         self.slots.get(slot as usize)?.as_deref()
     }
 
-    fn slot_extras_mut(&mut self, slot: u32) -> &mut SlotExtras {
+    fn series_histograms_and_start_timestamps_mut(&mut self, slot: u32) -> &mut SlotExtras {
         let at = slot as usize;
         if at >= self.slots.len() {
             self.slots.resize_with(at + 1, || None);
@@ -60,17 +62,18 @@ impl Extras {
         self.slots[at].get_or_insert_default()
     }
 
-    /// Records that the slot's newest sample is a float, which is stored in the tile.
-    pub(crate) fn record_float(&mut self, slot: u32, timestamp: i64, start: i64) {
-        if start == 0 && self.slot_extras(slot).is_none() {
+    /// Records that the newest sample of the series at `slot` is a float. Its value is not stored
+    /// here.
+    pub(crate) fn record_float_sample(&mut self, slot: u32, timestamp: i64, start: i64) {
+        if start == 0 && self.series_histograms_and_start_timestamps(slot).is_none() {
             return;
         }
-        let state = self.slot_extras_mut(slot);
+        let state = self.series_histograms_and_start_timestamps_mut(slot);
         state.newest_histogram = None;
         state.record_start_timestamp(timestamp, start);
     }
 
-    /// Appends a histogram as the slot's newest sample.
+    /// Appends a histogram as the newest sample of the series at `slot`.
     pub(crate) fn append_histogram(
         &mut self,
         slot: u32,
@@ -79,42 +82,48 @@ impl Extras {
         start: i64,
     ) {
         self.open_bytes += histogram.memory_bytes();
-        let state = self.slot_extras_mut(slot);
+        let state = self.series_histograms_and_start_timestamps_mut(slot);
         state.record_start_timestamp(timestamp, start);
         state.newest_histogram = Some(Arc::clone(&histogram));
         state.histograms.push((timestamp, histogram));
     }
 
-    /// Returns the slot's newest sample if it is a histogram.
+    /// Returns the newest sample of the series at `slot` if it is a histogram.
     pub(crate) fn newest_histogram(&self, slot: u32) -> Option<&Arc<Histogram>> {
-        self.slot_extras(slot)?.newest_histogram.as_ref()
+        self.series_histograms_and_start_timestamps(slot)?.newest_histogram.as_ref()
     }
 
-    /// Returns the start timestamp of the slot's newest sample, or 0 if it is unknown.
+    /// Returns the start timestamp of the newest sample of the series at `slot`, or 0 if it is
+    /// unknown.
     pub(crate) fn newest_start_timestamp(&self, slot: u32) -> i64 {
-        self.slot_extras(slot).map_or(0, |state| state.start)
+        self.series_histograms_and_start_timestamps(slot).map_or(0, |state| state.start)
     }
 
-    /// Returns the start timestamp of the open tile's sample at (`slot`, `timestamp`), or 0 if it
-    /// is unknown.
+    /// Returns the start timestamp of the unsealed sample at `timestamp` of the series at `slot`,
+    /// or 0 if it is unknown.
     pub(crate) fn start_timestamp_at(&self, slot: u32, timestamp: i64) -> i64 {
         let change = self
-            .slot_extras(slot)
+            .series_histograms_and_start_timestamps(slot)
             .and_then(|state| state.start_changes.iter().rfind(|(from, _)| *from <= timestamp));
         change.map_or(0, |(_, start)| *start)
     }
 
-    /// Returns the histogram of the open tile at (`slot`, `timestamp`).
+    /// Returns the unsealed histogram at `timestamp` of the series at `slot`.
     pub(crate) fn histogram_at(&self, slot: u32, timestamp: i64) -> Option<&Arc<Histogram>> {
-        let histograms = &self.slot_extras(slot)?.histograms;
+        let histograms = &self.series_histograms_and_start_timestamps(slot)?.histograms;
         let position = histograms.binary_search_by_key(&timestamp, |(t, _)| *t).ok()?;
         Some(&histograms[position].1)
     }
 
-    /// Adds histograms and start timestamps to the samples of `slot` in `out`, which were read from
-    /// the open tile and begin at position `from`.
-    pub(crate) fn attach_to_samples(&self, slot: u32, from: usize, out: &mut SeriesData) {
-        let Some(state) = self.slot_extras(slot) else { return };
+    /// Adds the histograms and start timestamps of the series at `slot` to its unsealed samples in
+    /// `out`, which begin at position `from`.
+    pub(crate) fn attach_histograms_and_start_timestamps(
+        &self,
+        slot: u32,
+        from: usize,
+        out: &mut SeriesData,
+    ) {
+        let Some(state) = self.series_histograms_and_start_timestamps(slot) else { return };
         let (Some(first), Some(last)) = (out.timestamps.get(from).copied(), out.timestamps.last().copied())
         else {
             return;
@@ -147,7 +156,8 @@ impl Extras {
         }
     }
 
-    /// Removes the histograms with timestamps in `range` from the slots in the bitmap `slots`.
+    /// Removes the histograms with timestamps in `range` from the series selected by the bitmap
+    /// `slots`.
     pub(crate) fn remove_histograms(&mut self, slots: &[u64], range: &RangeInclusive<i64>) {
         for slot in iter_set_bits(slots) {
             let Some(state) = self.slots.get_mut(slot as usize) else { break };
@@ -155,12 +165,12 @@ impl Extras {
                 state.histograms.retain(|(t, _)| !range.contains(t));
             }
         }
-        self.recompute_open_bytes();
+        self.recompute_unsealed_histogram_bytes();
     }
 
-    /// Returns a copy that keeps only the histogram and start timestamp of each slot's newest
-    /// sample, to carry over to the next tile.
-    pub(crate) fn without_open_tile(&self) -> Self {
+    /// Returns a copy that keeps only the histogram and start timestamp of each series' newest
+    /// sample, to carry over when the samples are sealed into chunks.
+    pub(crate) fn clone_with_only_newest_samples(&self) -> Self {
         let newest_only = |state: &SlotExtras| {
             let newest_histogram = state.newest_histogram.clone();
             Box::new(SlotExtras { start: state.start, newest_histogram, ..SlotExtras::default() })
@@ -169,34 +179,40 @@ impl Extras {
         Self { slots, open_bytes: 0 }
     }
 
-    /// Returns whether the open tile's histograms are large enough to seal the tile.
-    pub(crate) fn is_full(&self) -> bool {
+    /// Returns whether the unsealed histograms use so much memory that they must be sealed into
+    /// chunks.
+    pub(crate) fn has_reached_histogram_memory_limit(&self) -> bool {
         self.open_bytes >= MAX_OPEN_BYTES
     }
 
-    /// Returns the state that is persisted with the open tile: each slot with the start timestamp
-    /// and histogram of its newest sample.
+    /// Returns the state that is persisted with the unsealed samples: the slot of each series, with
+    /// the start timestamp and histogram of its newest sample.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, i64, Option<&Histogram>)> {
         (0u32..).zip(&self.slots).filter_map(|(slot, state)| {
             state.as_ref().map(|s| (slot, s.start, s.newest_histogram.as_deref()))
         })
     }
 
-    /// Restores the start timestamp and histogram of a slot's newest sample, as persisted from
-    /// [`Extras::iter`].
+    /// Restores the start timestamp and histogram of the newest sample of the series at `slot`, as
+    /// persisted from [`Extras::iter`].
     pub(crate) fn load_newest_sample(&mut self, slot: u32, start: i64, newest: Option<Arc<Histogram>>) {
-        let state = self.slot_extras_mut(slot);
+        let state = self.series_histograms_and_start_timestamps_mut(slot);
         (state.start, state.newest_histogram) = (start, newest);
     }
 
-    /// Restores the histograms and start timestamps of the open tile's samples of `slot`.
-    pub(crate) fn load_open_tile(&mut self, slot: u32, data: &SeriesData) {
+    /// Restores the histograms and start timestamps of the unsealed samples of the series at
+    /// `slot`.
+    pub(crate) fn load_unsealed_histograms_and_start_timestamps(&mut self, slot: u32, data: &SeriesData) {
         let has_only_floats = data.histograms.is_empty() && data.starts.is_empty();
-        if has_only_floats && self.slot_extras(slot).is_none_or(|state| state.start_changes.is_empty()) {
+        if has_only_floats
+            && self
+                .series_histograms_and_start_timestamps(slot)
+                .is_none_or(|state| state.start_changes.is_empty())
+        {
             return;
         }
 
-        let state = self.slot_extras_mut(slot);
+        let state = self.series_histograms_and_start_timestamps_mut(slot);
         let newest_start = state.start;
         for (row, timestamp) in data.timestamps.iter().enumerate() {
             state.record_start_timestamp(*timestamp, data.starts.get(row).copied().unwrap_or(0));
@@ -208,10 +224,10 @@ impl Extras {
                 state.histograms.push((*timestamp, Arc::clone(histogram)));
             }
         }
-        self.recompute_open_bytes();
+        self.recompute_unsealed_histogram_bytes();
     }
 
-    fn recompute_open_bytes(&mut self) {
+    fn recompute_unsealed_histogram_bytes(&mut self) {
         let histograms = self.slots.iter().flatten().flat_map(|state| &state.histograms);
         self.open_bytes = histograms.map(|(_, histogram)| histogram.memory_bytes()).sum();
     }
@@ -247,19 +263,22 @@ mod tests {
     }
 
     #[test]
-    fn histograms_and_start_timestamps_are_attached_to_tile_rows() {
+    fn histograms_and_start_timestamps_are_attached_to_unsealed_samples() {
         let mut extras = Extras::default();
-        extras.record_float(0, 5, 0);
-        assert!(extras.slot_extras(0).is_none(), "plain floats allocate no extras");
+        extras.record_float_sample(0, 5, 0);
+        assert!(
+            extras.series_histograms_and_start_timestamps(0).is_none(),
+            "plain floats allocate no extras"
+        );
 
         extras.append_histogram(3, 10, histogram_with_count(1.0), 7);
         extras.append_histogram(3, 20, histogram_with_count(2.0), 7);
-        extras.record_float(3, 30, 7);
-        extras.record_float(3, 40, 0);
+        extras.record_float_sample(3, 30, 7);
+        extras.record_float_sample(3, 40, 0);
         assert_eq!((extras.newest_histogram(3).is_none(), extras.newest_start_timestamp(3)), (true, 0));
 
         let mut out = zero_valued_samples(&[1, 10, 20, 30, 40]);
-        extras.attach_to_samples(3, 1, &mut out);
+        extras.attach_histograms_and_start_timestamps(3, 1, &mut out);
         assert_eq!(
             out.histograms.iter().map(|(at, h)| (*at, h.count)).collect::<Vec<_>>(),
             [(1, 1.0), (2, 2.0)]
@@ -267,7 +286,7 @@ mod tests {
         assert_eq!(out.starts, [0, 7, 7, 7, 0]);
 
         let mut part = zero_valued_samples(&[20, 30]);
-        extras.attach_to_samples(3, 0, &mut part);
+        extras.attach_histograms_and_start_timestamps(3, 0, &mut part);
         assert_eq!((part.histograms.len(), part.histograms[0].0), (1, 0));
         assert_eq!(part.starts, [7, 7]);
 
@@ -275,19 +294,19 @@ mod tests {
         assert!(extras.histogram_at(3, 20).is_none() && extras.histogram_at(3, 10).is_some());
         assert_eq!(extras.open_bytes, histogram_with_count(0.0).memory_bytes());
 
-        let mut extras = extras.without_open_tile();
+        let mut extras = extras.clone_with_only_newest_samples();
         assert_eq!((extras.histogram_at(3, 10).is_none(), extras.open_bytes), (true, 0));
         extras.append_histogram(3, 50, histogram_with_count(9.0), 7);
         let mut after = zero_valued_samples(&[50]);
-        extras.attach_to_samples(3, 0, &mut after);
+        extras.attach_histograms_and_start_timestamps(3, 0, &mut after);
         assert_eq!((after.histograms[0].1.count, after.starts[0]), (9.0, 7));
     }
 
     #[test]
-    fn persisted_extras_round_trip() {
+    fn persisted_histograms_and_start_timestamps_round_trip() {
         let mut extras = Extras::default();
         extras.append_histogram(1, 10, histogram_with_count(1.0), 5);
-        extras.record_float(1, 20, 6);
+        extras.record_float_sample(1, 20, 6);
         extras.append_histogram(2, 20, histogram_with_count(2.0), 0);
 
         let mut loaded = Extras::default();
@@ -296,8 +315,8 @@ mod tests {
         }
         for (slot, timestamps) in [(1, vec![10, 20]), (2, vec![20])] {
             let mut data = zero_valued_samples(&timestamps);
-            extras.attach_to_samples(slot, 0, &mut data);
-            loaded.load_open_tile(slot, &data);
+            extras.attach_histograms_and_start_timestamps(slot, 0, &mut data);
+            loaded.load_unsealed_histograms_and_start_timestamps(slot, &data);
         }
         assert_eq!(format!("{loaded:?}"), format!("{extras:?}"));
     }

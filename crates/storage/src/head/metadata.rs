@@ -20,11 +20,11 @@ pub(crate) struct MetadataTable {
 }
 
 impl MetadataTable {
-    pub(crate) fn family_entries(&self, tenant: u32, family: &str) -> &[MetricMetadata] {
+    pub(crate) fn metadata_of_metric_family(&self, tenant: u32, family: &str) -> &[MetricMetadata] {
         self.families.get(&(tenant, family.to_owned())).map_or(&[], Vec::as_slice)
     }
 
-    pub(crate) fn tenant_entries(&self, tenant: u32) -> impl Iterator<Item = &MetricMetadata> {
+    pub(crate) fn metadata_of_tenant(&self, tenant: u32) -> impl Iterator<Item = &MetricMetadata> {
         self.families
             .range((tenant, String::new())..(tenant + 1, String::new()))
             .flat_map(|(_, entries)| entries)
@@ -36,12 +36,12 @@ impl MetadataTable {
     }
 
     pub(crate) fn contains(&self, tenant: u32, item: &MetricMetadata) -> bool {
-        self.family_entries(tenant, &item.family).contains(item)
+        self.metadata_of_metric_family(tenant, &item.family).contains(item)
     }
 
     /// Adds a metadata entry to its metric family, and returns whether the table changed.
-    pub(crate) fn add_entry(&mut self, tenant: u32, item: MetricMetadata) -> bool {
-        let existing = self.family_entries(tenant, &item.family);
+    pub(crate) fn add_metric_metadata(&mut self, tenant: u32, item: MetricMetadata) -> bool {
+        let existing = self.metadata_of_metric_family(tenant, &item.family);
         if existing.contains(&item) || (existing.is_empty() && self.families.len() >= MAX_FAMILIES) {
             return false;
         }
@@ -54,8 +54,13 @@ impl MetadataTable {
     }
 
     /// Restores the persisted metadata entries of a metric family, as returned by
-    /// [`Self::family_entries`].
-    pub(crate) fn load_family(&mut self, tenant: u32, family: &str, entries: Vec<MetricMetadata>) {
+    /// [`Self::metadata_of_metric_family`].
+    pub(crate) fn restore_metric_family_metadata(
+        &mut self,
+        tenant: u32,
+        family: &str,
+        entries: Vec<MetricMetadata>,
+    ) {
         let count = self.counts.entry(tenant).or_default();
         *count += entries.len();
         *count -= self.families.insert((tenant, family.to_owned()), entries).map_or(0, |old| old.len());
@@ -71,10 +76,10 @@ mod tests {
         let item =
             |help: usize| MetricMetadata { family: "a".into(), help: help.to_string(), ..Default::default() };
         let mut table = MetadataTable::default();
-        assert!((0..12).all(|help| table.add_entry(1, item(help))));
-        assert!(!table.add_entry(1, item(5)));
-        assert_eq!(table.family_entries(1, "a"), (2..12).rev().map(item).collect::<Vec<_>>());
-        assert_eq!([0, 1, 2].map(|tenant| table.tenant_entries(tenant).count()), [0, 10, 0]);
+        assert!((0..12).all(|help| table.add_metric_metadata(1, item(help))));
+        assert!(!table.add_metric_metadata(1, item(5)));
+        assert_eq!(table.metadata_of_metric_family(1, "a"), (2..12).rev().map(item).collect::<Vec<_>>());
+        assert_eq!([0, 1, 2].map(|tenant| table.metadata_of_tenant(tenant).count()), [0, 10, 0]);
         assert_eq!([0, 1, 2].map(|tenant| table.entry_count(tenant)), [0, 10, 0]);
     }
 }

@@ -1,4 +1,5 @@
-//! The in-memory part of a shard: series, slots, tiles, and sealed pages that are not flushed yet.
+//! The head, the in-memory part of a shard: series, tiles (blocks of recent samples), and the
+//! storage pages built from tiles that are not flushed yet.
 //!
 //! | file | content |
 //! |---|---|
@@ -59,9 +60,11 @@ pub(crate) fn day_of(timestamp: i64) -> i64 {
     timestamp.div_euclid(DAY_MS)
 }
 
-/// The age on the shard's clock at which a tile is closed even if it is not full, in ms.
+/// The age in ms, by the leader times in the log, at which a tile (in-memory sample block) is
+/// closed even if it is not full.
 const MAX_TILE_AGE_MS: u64 = 3_600_000;
-/// The interval on the shard's clock at which the age of tiles is checked, in ms.
+/// The interval in ms, by the leader times in the log, at which the age of tiles (in-memory sample
+/// blocks) is checked.
 const AGE_CHECK_MS: i64 = 60_000;
 /// A timestamp further ahead of the clock than this, in ms, is attributed to a wrong clock and does
 /// not block later samples. This is twice the limit that routers accept.
@@ -72,8 +75,8 @@ pub(crate) fn is_far_future(timestamp: i64, clock: i64) -> bool {
     timestamp > clock.saturating_add(MAX_FUTURE_MS)
 }
 
-/// The delay after an eviction, in ms on the shard's clock, after which no entry planned before the
-/// eviction can still refer to the series.
+/// The delay in ms after a series eviction, by the leader times in the log, after which no log
+/// entry planned before the eviction can still refer to the series.
 const EVICTION_FINALIZE_DELAY_MS: i64 = 30_000;
 
 /// A deletion, which hides the samples of some series in a time range.
@@ -103,7 +106,8 @@ pub(crate) struct Head {
     /// The label index of each tenant. Queries read them without the shard's lock.
     pub(crate) indexes: Vec<Arc<SharedIndex>>,
     pub(crate) sources: sources::Sources,
-    /// The id of the newest source for each tenant and source key.
+    /// The id of the newest source (the series of one target) for each tenant number and source
+    /// key.
     pub(crate) source_by_key: HashMap<(u32, u128), u32>,
     pub(crate) series: SeriesTable,
     pub(crate) targets: Targets,
@@ -114,26 +118,27 @@ pub(crate) struct Head {
     /// hold the shard's lock.
     pub(crate) tombstones: Arc<Vec<Tombstone>>,
     pub(crate) next_ref: u64,
-    /// The shard's clock in ms: the newest leader time in the applied entries.
+    /// The shard's current time in ms: the newest leader wall-clock time in the applied log
+    /// entries.
     pub(crate) clock: i64,
     /// The retention floor in ms. Older samples are expired.
     pub(crate) floor: i64,
     /// The retention cutoffs of series that have a shorter retention than the shard.
     pub(crate) series_floors: Arc<SeriesFloors>,
     pub(crate) epoch: u64,
-    /// The first and last placement key that the shard owns, or `None` until a log entry assigns
-    /// the range.
+    /// The first and last placement key (the hash that assigns a series to a shard) that the shard
+    /// owns, or `None` until a log entry assigns the range.
     pub(crate) range: Option<(u64, u64)>,
     /// A rolling hash over the applied entries and their outcomes.
     pub(crate) hash: u64,
-    /// The shard's clock at the last series eviction, or `None` once a log entry has finalized that
-    /// eviction.
+    /// The value of `clock` at the last series eviction, or `None` once a log entry has finalized
+    /// that eviction, so that the series may leave memory.
     pub(crate) evicted_at: Option<i64>,
     pub(crate) day_arrivals: arrivals::DayArrivals,
     /// The parts of the head that changed since the last flush.
     pub(crate) changes: Changes,
-    /// The queue of closed tiles that wait to be sealed into pages, each given by its source id,
-    /// oldest first.
+    /// The closed tiles (in-memory sample blocks) that wait to be encoded into storage pages,
+    /// oldest first. Each is given by the id of its source (the series of one target).
     pub(crate) closed_queue: VecDeque<u32>,
 }
 
@@ -141,8 +146,8 @@ pub(crate) struct Head {
 /// not tracked here.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    /// The ids of the sources that changed since the last flush, and so have their `changed` flag
-    /// set.
+    /// The ids of the sources (the series of one target) that changed since the last flush, and so
+    /// have their `changed` flag set.
     pub(crate) sources: Vec<u32>,
     /// The positions in the series table of series that were created or evicted.
     pub(crate) series: Vec<u32>,
@@ -174,11 +179,11 @@ impl Head {
 
     /// Returns whether `series_ref` is so far beyond all assigned refs that it must be corrupt.
     /// Small gaps are normal: writes that were planned but never applied skip refs.
-    pub(crate) fn is_implausible_ref(&self, series_ref: u64) -> bool {
+    pub(crate) fn is_implausible_series_ref(&self, series_ref: u64) -> bool {
         series_ref > self.next_ref.saturating_add(1 << 26)
     }
 
-    /// Returns the number of tenant `name`, and adds the tenant if it is new.
+    /// Returns the position of tenant `name` in `tenants`, and adds the tenant if it is new.
     pub(crate) fn get_or_add_tenant(&mut self, name: &str) -> Result<u32, DecodeError> {
         if let Some(number) = self.find_tenant(name) {
             return Ok(number);
@@ -189,65 +194,68 @@ impl Head {
         Ok(self.tenants.len() as u32 - 1)
     }
 
-    /// Returns the number and the label index of `tenant`, if it ever had a series.
-    pub(crate) fn tenant_index(&self, tenant: &TenantId) -> Option<(u32, Arc<SharedIndex>)> {
+    /// Returns the position of `tenant` in `tenants` and its label index, if it ever had a series.
+    pub(crate) fn tenant_label_index(&self, tenant: &TenantId) -> Option<(u32, Arc<SharedIndex>)> {
         self.find_tenant(tenant.as_str()).map(|at| (at, Arc::clone(&self.indexes[at as usize])))
     }
 
-    /// Returns the number of tenant `name`, if it ever had a series.
+    /// Returns the position of tenant `name` in `tenants`, if it ever had a series.
     pub(crate) fn find_tenant(&self, name: &str) -> Option<u32> {
         self.tenants.iter().position(|t| t.as_str() == name).map(|at| at as u32)
     }
 
-    /// Marks a source as changed since the last flush.
-    pub(crate) fn mark_source_changed(&mut self, source: u32) {
-        // A scrape target may still list a source that was removed.
+    /// Marks a source (the series of one target) as changed since the last flush.
+    pub(crate) fn mark_target_source_unflushed(&mut self, source: u32) {
+        // A scrape target may still refer to a source (group of series) that was removed from the
+        // head.
         if let Some(state) = self.sources.get_mut(source).filter(|state| !state.changed) {
             state.changed = true;
             self.changes.sources.push(source);
         }
     }
 
-    /// Returns the shard's clock after applying an entry with leader time `now_ms`. The clock does
-    /// not go back for small skew, but is reset if it was far in the future.
-    pub(crate) fn clock_after_entry(&self, now_ms: i64) -> i64 {
+    /// Returns the shard's current time after applying a log entry with leader time `now_ms`. The
+    /// time does not go back for small clock skew, but is reset if it was far in the future.
+    pub(crate) fn shard_time_after_log_entry(&self, now_ms: i64) -> i64 {
         if is_far_future(self.clock, now_ms) { now_ms } else { self.clock.max(now_ms) }
     }
 
-    /// Advances the clock and, once per minute of it, closes tiles that have reached the maximum
-    /// age. `index` is the entry's log index.
-    pub(crate) fn advance_clock(&mut self, now_ms: i64, index: u64) {
+    /// Advances the shard's current time and, once per minute of it, closes tiles (in-memory sample
+    /// blocks) that have reached the maximum age. `index` is that of the log entry being applied.
+    pub(crate) fn advance_shard_time(&mut self, now_ms: i64, index: u64) {
         let previous_clock = self.clock;
-        self.clock = self.clock_after_entry(now_ms);
+        self.clock = self.shard_time_after_log_entry(now_ms);
         if self.clock.div_euclid(AGE_CHECK_MS) == previous_clock.div_euclid(AGE_CHECK_MS) {
             return;
         }
 
         for id in self.sources.sorted_ids() {
             let source = &self.sources[id];
-            // The tile's age is an absolute difference, so that tiles opened while the clock was
-            // wrongly in the future are closed too.
+            // Use the absolute time difference as the age, so that tiles (in-memory sample blocks)
+            // opened while the clock was wrongly in the future are closed too.
             if source.tile.is_some() && self.clock.abs_diff(source.tile_opened_at) >= MAX_TILE_AGE_MS {
-                self.close_tile(id, index);
+                self.close_open_sample_tile(id, index);
                 // After downtime, any log entry can advance the clock past midnight and close the
-                // last tiles of past days.
+                // last tiles (in-memory sample blocks) of past days.
                 self.changes.completes_day |= day_of(previous_clock) < day_of(self.clock);
             }
         }
     }
 
-    /// Closes the open tile of a source.
-    pub(crate) fn close_tile(&mut self, id: u32, index: u64) {
-        self.mark_source_changed(id);
-        if self.sources[id].close_tile(index) {
+    /// Closes the open tile (in-memory sample block) of source `id` (the series of one target), and
+    /// queues it for encoding into storage pages.
+    pub(crate) fn close_open_sample_tile(&mut self, id: u32, index: u64) {
+        self.mark_target_source_unflushed(id);
+        if self.sources[id].close_head_tile(index) {
             self.closed_queue.push_back(id);
         }
     }
 
     /// Prevents a far-future sample from a wrong clock from making all later samples of its series
-    /// out of order. If one of `slots` has such a sample and `timestamp` is not itself far in the
-    /// future, closes the source's tile and lets the slots continue from `timestamp`.
-    pub(crate) fn rewind_future_slots(
+    /// out of order. If a series at `slots` has such a sample and `timestamp` is not itself far in
+    /// the future, closes their tile (in-memory sample block) and lets the series continue from
+    /// `timestamp`.
+    pub(crate) fn rewind_far_future_series_timestamps(
         &mut self,
         id: u32,
         slots: &[u32],
@@ -263,7 +271,7 @@ impl Head {
             return;
         }
 
-        self.close_tile(id, index);
+        self.close_open_sample_tile(id, index);
         for slot in slots {
             let slot = &mut self.sources[id].slots[*slot as usize];
             if is_far_future(slot.last_timestamp, clock) {
@@ -272,29 +280,34 @@ impl Head {
         }
     }
 
-    /// Replaces the oldest closed tile, which belongs to source `id`, with `pages`. Returns `false`
-    /// if that tile is not `tile`.
-    pub(crate) fn seal_tile(&mut self, id: u32, tile: &Arc<Tile>, pages: Vec<BuiltPage>) -> bool {
+    /// Replaces the oldest closed tile (in-memory sample block), which belongs to source `id`, with
+    /// the storage `pages` encoded from it. Returns `false` if the oldest one is not `tile`.
+    pub(crate) fn replace_closed_tile_with_pages(
+        &mut self,
+        id: u32,
+        tile: &Arc<Tile>,
+        pages: Vec<BuiltPage>,
+    ) -> bool {
         let source = self.sources.get_mut(id).filter(|_| self.closed_queue.front() == Some(&id));
         let Some(source) = source.filter(|s| s.closed.first().is_some_and(|c| Arc::ptr_eq(&c.tile, tile)))
         else {
             return false;
         };
         self.closed_queue.pop_front();
-        self.changes.sealed_bytes += source.seal_oldest_tile(pages);
+        self.changes.sealed_bytes += source.replace_oldest_tile_with_pages(pages);
         true
     }
 
     /// Adds a type, help and unit entry to the metadata of its metric family.
     pub(crate) fn add_metadata(&mut self, tenant: u32, item: MetricMetadata) {
         let key = (tenant, item.family.clone());
-        if self.metadata.add_entry(tenant, item) {
+        if self.metadata.add_metric_metadata(tenant, item) {
             self.changes.metadata.push(key);
         }
     }
 
-    /// Adds an exemplar to the series of a slot, unless it is a duplicate or older than the series'
-    /// newest exemplar.
+    /// Adds an exemplar to the series identified by `source` and `slot`, unless it is a duplicate
+    /// or older than the series' newest exemplar.
     pub(crate) fn add_exemplar(&mut self, source: u32, slot: u32, exemplar: Exemplar) -> ExemplarDecision {
         let state = &self.sources[source];
         let tenant = state.tenant;
@@ -308,18 +321,18 @@ impl Head {
         let series_ref = self.series.series_ref(sid);
         let decision = self.exemplars.classify_exemplar(tenant, series_ref, &exemplar);
         if decision == ExemplarDecision::New {
-            let number = self.exemplars.push(tenant, source, series_ref, exemplar);
+            let number = self.exemplars.append_exemplar(tenant, source, series_ref, exemplar);
             self.changes.exemplars.push((tenant, number));
         }
         decision
     }
 
-    /// Applies a deletion: removes the samples from open tiles and out-of-order rows, and adds a
-    /// tombstone for the rest.
+    /// Applies a deletion: removes the samples from open tiles (in-memory sample blocks) and from
+    /// the out-of-order samples in memory, and adds a tombstone for the rest.
     pub(crate) fn delete_samples(&mut self, index: u64, refs: Vec<u64>, range: TimeRange) {
         let series_in_memory = refs.iter().filter_map(|reference| self.series.find_any_by_ref(*reference));
         let mut slot_ids: Vec<(u32, u32)> =
-            series_in_memory.map(|sid| self.series.source_and_slot(sid)).collect();
+            series_in_memory.map(|sid| self.series.series_location_in_head(sid)).collect();
         slot_ids.sort_unstable();
 
         let mut bits = Vec::new();
@@ -327,7 +340,7 @@ impl Head {
             bits.clear();
             source_slots.iter().for_each(|(_, slot)| set_bit(&mut bits, *slot));
             let source = source_slots[0].0;
-            self.mark_source_changed(source);
+            self.mark_target_source_unflushed(source);
             self.sources[source].remove_samples(&bits, range);
         }
 
@@ -341,18 +354,18 @@ impl Head {
         self.tombstones.iter().any(|t| t.hides_sample(series_ref, sequence, timestamp))
     }
 
-    /// Evicts series from the head at shard time `now`. They accept no more samples but stay
-    /// readable.
+    /// Evicts series from the head and records `now` as the eviction time. They accept no more
+    /// samples but stay readable.
     pub(crate) fn evict_series(&mut self, refs: &[u64], now: i64) {
         self.evicted_at = Some(now);
         self.changes.n_evicted += refs.len();
         for series_ref in refs {
             let Some(sid) = self.series.find_active_by_ref(*series_ref) else { continue };
-            let (source, slot) = self.series.source_and_slot(sid);
-            self.mark_source_changed(source);
+            let (source, slot) = self.series.series_location_in_head(sid);
+            self.mark_target_source_unflushed(source);
             self.sources[source].n_evicted += 1;
             let target = std::mem::take(&mut self.sources[source].slots[slot as usize].target);
-            self.targets.release_slot(target);
+            self.targets.release_series_slot(target);
             self.series.evict(sid);
             self.changes.series.push(sid);
         }
@@ -360,14 +373,14 @@ impl Head {
 
     /// Returns whether it is time to propose the log entry that finalizes the last series
     /// evictions.
-    pub(crate) fn should_finalize_evictions(&self, now: i64) -> bool {
+    pub(crate) fn should_finalize_series_evictions(&self, now: i64) -> bool {
         self.evicted_at.is_some_and(|at| now >= at.saturating_add(EVICTION_FINALIZE_DELAY_MS))
     }
 
-    /// Finalizes the evictions before the entry at `index`. No later entry refers to those series,
-    /// so they can leave memory once their samples are in pages. Open tiles with many evicted
-    /// series are therefore closed.
-    pub(crate) fn finalize_evictions(&mut self, index: u64) {
+    /// Finalizes the series evictions before the log entry at `index`. No later entry refers to
+    /// those series, so they can leave memory once their samples are in storage pages. Open tiles
+    /// (in-memory sample blocks) with many evicted series are therefore closed.
+    pub(crate) fn finalize_series_evictions(&mut self, index: u64) {
         self.evicted_at = None;
         for id in self.sources.sorted_ids() {
             let source = &self.sources[id];
@@ -388,7 +401,7 @@ impl Head {
             }
 
             if n_evicted > 0 && n_evicted * 4 >= n_in_tile {
-                self.close_tile(id, index);
+                self.close_open_sample_tile(id, index);
             }
         }
     }

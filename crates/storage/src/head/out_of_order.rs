@@ -1,4 +1,5 @@
-//! Out-of-order samples: those that arrived when their slot already had a newer one.
+//! Out-of-order samples: those that arrived when their series' slot in the head already had a newer
+//! sample.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ pub(crate) struct OutOfOrderSample {
     pub(crate) timestamp: i64,
     /// The bits of the sample's float value. They are meaningless if the sample is a histogram.
     pub(crate) bits: u64,
-    /// The log index of the entry that wrote the sample.
+    /// The index of the Raft log entry that wrote the sample.
     pub(crate) sequence: u64,
     /// The sample's histogram or start timestamp, if it has either.
     pub(crate) extras: Option<Arc<OutOfOrderExtras>>,
@@ -29,7 +30,7 @@ pub(crate) struct OutOfOrderExtras {
 
 impl OutOfOrderSample {
     /// Appends this sample to the samples of its series.
-    pub(crate) fn append_to(&self, out: &mut SeriesData) {
+    pub(crate) fn append_to_series(&self, out: &mut SeriesData) {
         let row = out.timestamps.len();
         out.timestamps.push(self.timestamp);
         out.values.push(f64::from_bits(self.bits));
@@ -44,12 +45,13 @@ impl OutOfOrderSample {
     }
 }
 
-/// The out-of-order samples of a source that are not flushed yet.
+/// The unflushed out-of-order samples of one source (the series of one target).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OutOfOrderSamples {
     /// The out-of-order samples in arrival order.
     samples: Vec<OutOfOrderSample>,
-    /// The position of the first sample for each slot and timestamp, which wins over later ones.
+    /// The position in `samples` of the first sample for each series slot and timestamp. That
+    /// sample wins over later duplicates.
     first_position: HashMap<(u32, i64), u32>,
 }
 
@@ -59,7 +61,8 @@ impl OutOfOrderSamples {
         self.samples.push(sample);
     }
 
-    /// Returns the first sample that arrived for a slot and timestamp, which wins over later ones.
+    /// Returns the first sample that arrived for the series in `slot` at `timestamp`. It wins over
+    /// later duplicates.
     pub(crate) fn get(&self, slot: u32, timestamp: i64) -> Option<&OutOfOrderSample> {
         self.samples.get(*self.first_position.get(&(slot, timestamp))? as usize)
     }
@@ -70,7 +73,10 @@ impl OutOfOrderSamples {
     }
 
     /// Returns the samples for which `keep` is true, or `None` if there are none.
-    pub(crate) fn clone_matching(&self, keep: impl Fn(&OutOfOrderSample) -> bool) -> Option<Arc<Self>> {
+    pub(crate) fn clone_matching_samples(
+        &self,
+        keep: impl Fn(&OutOfOrderSample) -> bool,
+    ) -> Option<Arc<Self>> {
         let mut kept = Self::default();
         self.samples.iter().filter(|sample| keep(sample)).for_each(|sample| kept.push(sample.clone()));
         (!kept.samples.is_empty()).then(|| Arc::new(kept))

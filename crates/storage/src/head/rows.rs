@@ -1,4 +1,5 @@
-//! Applies a row or a histogram to a source: each sample is accepted, a duplicate, rejected, or out of order.
+//! Appends a row (one target's float samples at one timestamp) or a histogram to the head: each
+//! sample is accepted, a duplicate, rejected, or out of order.
 
 use std::sync::Arc;
 
@@ -16,11 +17,12 @@ pub(crate) struct RowOutcome {
     /// The number of samples that were stored, or already existed with the same value.
     pub(crate) written: u64,
     pub(crate) out_of_order: u64,
-    /// The slots whose sample was rejected, each with the reason.
+    /// The slots (series indexes within the scrape source) whose sample was rejected, each with the
+    /// reason.
     pub(crate) rejected: Vec<(u32, RejectReason)>,
 }
 
-/// Buffers that [`apply_row`] reuses between rows.
+/// Buffers that [`append_sample_row_to_head`] reuses between calls.
 #[derive(Debug, Default)]
 pub(crate) struct RowScratch {
     cells: Vec<Cell>,
@@ -29,14 +31,15 @@ pub(crate) struct RowScratch {
     pub(crate) appends_twice: bool,
 }
 
-/// Applies a row. `slots` are ascending, `values` are float bits, and `starts` are the start
-/// timestamps, if the row has any.
+/// Appends the float samples of one scrape source at one timestamp to the head. `slots` (series
+/// indexes within the source) are ascending, `values` are float bits, and `starts` are the start
+/// timestamps, if there are any.
 ///
 /// A sample newer than its slot's newest one is accepted. If the newest sample or the open tile has
 /// the same timestamp, equal bits succeed and different bits are rejected, so the first value wins.
 /// Any other sample is out of order and is stored with the log index as its sequence; readers take
 /// the lowest sequence.
-pub(crate) fn apply_row(
+pub(crate) fn append_sample_row_to_head(
     source: &mut Source,
     timestamp: i64,
     (slots, values): (&[u32], &[u64]),
@@ -62,7 +65,7 @@ pub(crate) fn apply_row(
         #[cfg(feature = "seeded_bugs")]
         if scratch.appends_twice && timestamp == state.last_timestamp && bits == state.bits {
             outcome.written += 1;
-            source.get_or_open_tile(clock).append_duplicate(timestamp, (slot, bits));
+            source.get_or_open_head_tile(clock).append_duplicate_sample(timestamp, (slot, bits));
             continue;
         }
         match source.find_recent_sample(slot, timestamp) {
@@ -71,9 +74,15 @@ pub(crate) fn apply_row(
             None => {
                 outcome.written += 1;
                 outcome.out_of_order += 1;
-                let start = starts.map_or(0, |starts| start_timestamp_for_slot(slot, slots, starts));
+                let start = starts.map_or(0, |starts| start_timestamp_for_series_slot(slot, slots, starts));
                 let extras = (start != 0).then(|| Arc::new(OutOfOrderExtras { histogram: None, start }));
-                source.push_out_of_order(OutOfOrderSample { slot, timestamp, bits, sequence: index, extras });
+                source.push_out_of_order_sample(OutOfOrderSample {
+                    slot,
+                    timestamp,
+                    bits,
+                    sequence: index,
+                    extras,
+                });
             }
         }
     }
@@ -81,14 +90,14 @@ pub(crate) fn apply_row(
     outcome.written += scratch.cells.len() as u64;
     if !scratch.cells.is_empty() {
         let n_slots = source.slots.len();
-        source.get_or_open_tile(clock).insert_row(timestamp, n_slots, &scratch.cells);
+        source.get_or_open_head_tile(clock).insert_samples_at_timestamp(timestamp, n_slots, &scratch.cells);
         if starts.is_some() || source.extras.is_some() {
-            let extras = source.extras_mut();
+            let extras = source.histograms_and_start_timestamps_mut();
             for (slot, _) in &scratch.cells {
-                extras.record_float(
+                extras.record_float_sample(
                     *slot,
                     timestamp,
-                    starts.map_or(0, |starts| start_timestamp_for_slot(*slot, slots, starts)),
+                    starts.map_or(0, |starts| start_timestamp_for_series_slot(*slot, slots, starts)),
                 );
             }
         }
@@ -103,14 +112,14 @@ pub(crate) fn apply_row(
     outcome
 }
 
-fn start_timestamp_for_slot(slot: u32, slots: &[u32], starts: &[i64]) -> i64 {
+fn start_timestamp_for_series_slot(slot: u32, slots: &[u32], starts: &[i64]) -> i64 {
     slots.binary_search(&slot).ok().and_then(|at| starts.get(at)).copied().unwrap_or(0)
 }
 
-/// Applies a histogram under the rules of [`apply_row`], and returns whether it is out of order. An
-/// in-order histogram is stored with its counter reset hint ([`Histogram::reset_hint_after`]), because a
+/// Applies a histogram under the rules of [`append_sample_row_to_head`], and returns whether it is out of order. An
+/// in-order histogram is stored with its counter reset hint ([`Histogram::derive_counter_reset_hint`]), because a
 /// reader may not see the previous sample.
-pub(crate) fn apply_histogram(
+pub(crate) fn append_histogram_to_head(
     source: &mut Source,
     (slot, timestamp): (u32, i64),
     mut histogram: Arc<Histogram>,
@@ -120,16 +129,16 @@ pub(crate) fn apply_histogram(
     let state = &mut source.slots[slot as usize];
     if timestamp > state.last_timestamp {
         state.last_timestamp = timestamp;
-        // A stale histogram sets the slot's float bits to the staleness marker, because staleness
-        // checks read only those bits.
+        // A stale histogram sets the series' latest float value to the staleness marker, because
+        // staleness checks read only that value.
         state.bits = if histogram.is_stale() { STALE_NAN_BITS } else { 0 };
         let cell = (slot, state.bits);
         source.slots_with_newest_deleted.remove(&slot);
         let n_slots = source.slots.len();
-        source.get_or_open_tile(clock).insert_row(timestamp, n_slots, &[cell]);
+        source.get_or_open_head_tile(clock).insert_samples_at_timestamp(timestamp, n_slots, &[cell]);
 
-        let extras = source.extras_mut();
-        let hint = histogram.reset_hint_after(extras.newest_histogram(slot).map(|newest| &**newest));
+        let extras = source.histograms_and_start_timestamps_mut();
+        let hint = histogram.derive_counter_reset_hint(extras.newest_histogram(slot).map(|newest| &**newest));
         // The computed counter reset hint replaces the sender's, except that a sender's `Reset` is
         // kept over `Unknown`.
         if hint != histogram.reset_hint
@@ -146,7 +155,13 @@ pub(crate) fn apply_histogram(
         Some(_) => Err(RejectReason::DuplicateTimestamp),
         None => {
             let extras = Some(Arc::new(OutOfOrderExtras { histogram: Some(histogram), start }));
-            source.push_out_of_order(OutOfOrderSample { slot, timestamp, bits: 0, sequence: index, extras });
+            source.push_out_of_order_sample(OutOfOrderSample {
+                slot,
+                timestamp,
+                bits: 0,
+                sequence: index,
+                extras,
+            });
             Ok(true)
         }
     }

@@ -53,15 +53,15 @@ impl SeriesTable {
         slot_id: (u32, u32),
         evicted: bool,
     ) -> u32 {
-        let sid = self.insert_inactive(series, series_ref, slot_id, evicted);
-        self.activate_series(sid);
+        let sid = self.insert_series_without_hash_index(series, series_ref, slot_id, evicted);
+        self.add_series_to_hash_index(sid);
         sid
     }
 
     /// Adds a series to the hash table in which writers look it up, unless it is evicted. Calling
     /// this for many series in a loop of its own lets the cache misses overlap.
     #[inline]
-    pub(crate) fn activate_series(&mut self, sid: u32) {
+    pub(crate) fn add_series_to_hash_index(&mut self, sid: u32) {
         let series = &self.series;
         let hash = |sid: &u32| table_hash(series[*sid].hash, series[*sid].tenant);
         if !series[sid].evicted {
@@ -71,8 +71,8 @@ impl SeriesTable {
     }
 
     /// Adds a series that writers cannot find by its labels yet. The caller must then call
-    /// [`Self::activate_series`], as [`Self::insert`] does.
-    pub(crate) fn insert_inactive(
+    /// [`Self::add_series_to_hash_index`], as [`Self::insert`] does.
+    pub(crate) fn insert_series_without_hash_index(
         &mut self,
         (tenant, labels): (u32, &Labels),
         series_ref: u64,
@@ -117,9 +117,10 @@ impl SeriesTable {
         Some(block[series_ref as usize % REF_BLOCK_LEN]).filter(|sid| *sid != NONE)
     }
 
-    /// Returns the source and slot of a series.
+    /// Returns the id of a series' source (the series of one target) and its slot (its index in
+    /// that source).
     #[inline]
-    pub(crate) fn source_and_slot(&self, sid: u32) -> (u32, u32) {
+    pub(crate) fn series_location_in_head(&self, sid: u32) -> (u32, u32) {
         let series = &self.series[sid];
         (series.source, series.slot)
     }
@@ -215,7 +216,7 @@ mod tests {
             let hash = labels(i).hash128();
             let sid = table.find_by_hash(0, hash, |_| true).unwrap();
             assert_eq!(table.find_active_by_ref(i + 1), Some(sid));
-            assert_eq!(table.source_and_slot(sid), (7, i as u32));
+            assert_eq!(table.series_location_in_head(sid), (7, i as u32));
             assert_eq!(table.labels_hash128(sid), hash);
             assert_eq!(table.find_by_hash(1, hash, |_| true), None);
             assert_eq!(table.find_by_hash(0, hash, |_| false), None);

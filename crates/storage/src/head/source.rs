@@ -1,4 +1,5 @@
-//! A source: its append-only slots, its open tile, its unflushed closed tiles and pages, and its out-of-order rows.
+//! A source (the series of one target) in the head: its series slots, its open tile (buffer of
+//! recent samples), its unflushed closed tiles and pages, and its out-of-order samples.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -15,50 +16,54 @@ use crate::page::{
     MAX_ROWS, MAX_SERIES, PageBuilder, PageError, PageMeta, PageReader, SeriesInput, SharedPage,
 };
 
-/// The value of `Slot::last_timestamp` for a slot that never had a sample.
+/// The value of `Slot::last_timestamp` for a series that never had a sample.
 pub(crate) const NEVER: i64 = i64::MIN;
-/// The value of `Slot::series` for a slot that never had a series, or whose series has left memory.
+/// The value of `Slot::series` if no series was ever assigned to the slot, or if its series has
+/// left memory.
 pub(crate) const NO_SERIES: u32 = u32::MAX;
-/// The maximum number of slots in a source. A source key with more series gets another source.
+/// The maximum number of series slots in a source (the series of one target). A target with more
+/// series gets another source.
 pub(crate) const MAX_SLOTS: usize = 1 << 14;
 
-/// The state of one series in a source.
+/// The in-memory state of one of a target's series.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot {
-    /// The timestamp of the slot's newest sample, or [`NEVER`].
+    /// The timestamp of the series' newest sample, or [`NEVER`].
     pub(crate) last_timestamp: i64,
     /// The float bits of the newest sample. They are 0 before the first sample and for a histogram,
     /// except that a stale histogram has the staleness marker.
     pub(crate) bits: u64,
-    /// The position of the slot's series in the series table, or [`NO_SERIES`].
+    /// The position of this series in the head's series table, or [`NO_SERIES`].
     pub(crate) series: u32,
-    /// The number of the scrape target that writes to the slot, or 0 if there is none.
+    /// The number of the scrape target that writes this series, or 0 if there is none.
     pub(crate) target: u32,
 }
 
 impl Slot {
     pub(crate) const EMPTY: Self = Self { last_timestamp: NEVER, bits: 0, series: NO_SERIES, target: 0 };
 
-    /// Returns whether a series was ever defined for the slot, even if it has left memory.
-    pub(crate) fn is_defined(&self) -> bool {
+    /// Returns whether a series was ever assigned to this slot, even if the series has since left
+    /// memory.
+    pub(crate) fn was_ever_assigned_series(&self) -> bool {
         self.series != NO_SERIES || self.last_timestamp != NEVER
     }
 }
 
-/// A sealed page that is still in memory.
+/// A storage page (encoded chunks of up to 64 series) that is complete but still in memory.
 #[derive(Clone, Debug)]
 pub(crate) struct SealedPage {
-    /// The slot group: the page covers slots `64 * group` to `64 * group + 63`.
+    /// The group of series that the page covers: those with indexes `64 * group` to
+    /// `64 * group + 63` among the series of their target.
     pub(crate) group: u32,
     pub(crate) day: i64,
     pub(crate) min_time: i64,
     pub(crate) max_time: i64,
-    /// The page's sequence number within its source.
+    /// The page's sequence number among the pages of its source (the series of one target).
     pub(crate) number: u64,
     pub(crate) content: Arc<LazyPage>,
 }
 
-/// A page that is opened by the first query that reads it, outside the shard's lock.
+/// A storage page that is parsed by the first query that reads it, outside the shard's lock.
 #[derive(Debug)]
 pub(crate) struct LazyPage {
     pub(crate) bytes: Arc<[u8]>,
@@ -67,13 +72,13 @@ pub(crate) struct LazyPage {
 
 impl LazyPage {
     /// Parses the page on first use and shares the reader between queries.
-    pub(crate) fn get_or_open(&self) -> Result<SharedPage, PageError> {
+    pub(crate) fn get_or_open_page_reader(&self) -> Result<SharedPage, PageError> {
         self.opened.get_or_init(|| PageReader::open(Arc::clone(&self.bytes)).map(Arc::new)).clone()
     }
 }
 
-/// A tile that accepts no more samples. It is soon converted to pages outside the shard's lock;
-/// until then, queries read it like a sealed page.
+/// A tile (buffer of a target's recent samples) that accepts no more samples. It is soon encoded
+/// into pages outside the shard's lock; until then, queries read it like a sealed page.
 #[derive(Clone, Debug)]
 pub(crate) struct ClosedTile {
     pub(crate) tile: Arc<Tile>,
@@ -83,23 +88,26 @@ pub(crate) struct ClosedTile {
 }
 
 impl ClosedTile {
-    /// Returns a view of the tile's samples.
+    /// Returns a view of the buffered samples, with their histograms and start timestamps.
     pub(crate) fn samples(&self) -> OpenSamples<'_> {
         OpenSamples { tile: &self.tile, extras: self.extras.as_deref() }
     }
 
-    /// Returns the metadata for the pages built from this tile.
+    /// Returns the metadata for the storage pages that are built from these samples.
     pub(crate) fn page_meta(&self) -> PageMeta {
-        PageMeta::in_order(LogIndex(self.sequence))
+        PageMeta::for_in_order_samples(LogIndex(self.sequence))
     }
 
-    /// Builds the tile's pages, ordered by day and then by group of 64 slots.
-    pub(crate) fn to_pages(&self, scratch: &mut TileScratch) -> Vec<BuiltPage> {
+    /// Encodes the buffered samples into storage pages, ordered by day and then by group of 64
+    /// series.
+    pub(crate) fn build_storage_pages(&self, scratch: &mut TileScratch) -> Vec<BuiltPage> {
         let mut pages = Vec::new();
         for day in self.tile.days_with_samples() {
             let range = day * DAY_MS..=day * DAY_MS + (DAY_MS - 1);
-            let slots = self.tile.n_slots();
-            build_pages(self.samples(), slots, &range, self.page_meta(), scratch, |page| pages.push(page));
+            let slots = self.tile.n_series_slots();
+            encode_samples_into_pages(self.samples(), slots, &range, self.page_meta(), scratch, |page| {
+                pages.push(page)
+            });
         }
         pages
     }
@@ -130,39 +138,43 @@ impl StoredSample {
 pub(crate) struct Source {
     pub(crate) tenant: u32,
     pub(crate) key: u128,
-    /// The number of rows applied to the source so far.
+    /// The number of rows (samples of this target at one timestamp) applied so far.
     pub(crate) revision: u64,
     pub(crate) slots: Vec<Slot>,
-    /// For each slot, the shard's clock when its last delayed sample arrived. Empty until the first
-    /// one, and not persisted.
+    /// For each series slot, the shard's clock (the newest leader time in its applied log) when the
+    /// last delayed sample arrived. Empty until the first one, and not persisted.
     pub(crate) arrivals: Vec<i64>,
-    /// A bitmap of the slots in the last applied row.
+    /// A bitmap of the series slots in the last applied row (the target's samples at one
+    /// timestamp).
     pub(crate) last_row_slots: Vec<u64>,
     pub(crate) tile: Option<Arc<Tile>>,
-    /// The native histograms and start timestamps of the source's samples. Most sources have none.
+    /// The native histograms and start timestamps of this target's samples. Most targets have none.
     pub(crate) extras: Option<Arc<Extras>>,
-    /// The shard's clock when the tile was opened.
+    /// When `tile`, the buffer of recent samples, was opened, by the shard's clock (the newest
+    /// leader time in its applied log).
     pub(crate) tile_opened_at: i64,
-    /// Whether the next tile starts as a sparse tile.
+    /// Whether the next tile (buffer of recent samples) starts in the sparse layout instead of the
+    /// dense one.
     pub(crate) next_tile_is_sparse: bool,
-    /// The number of pages that the source has sealed so far.
+    /// The number of storage pages built from this target's samples so far.
     pub(crate) n_sealed_pages: u64,
-    /// The number of slots whose series was evicted.
+    /// The number of this target's series that were evicted from memory.
     pub(crate) n_evicted: u32,
-    /// The slots whose newest sample was deleted. A new sample at that timestamp is not a
-    /// duplicate.
+    /// The indexes (slots) of the series whose newest sample was deleted. A new sample at that
+    /// timestamp is not a duplicate.
     pub(crate) slots_with_newest_deleted: BTreeSet<u32>,
-    /// Whether the source changed since the last flush.
+    /// Whether this target's series or samples changed since the last flush.
     pub(crate) changed: bool,
-    /// The sealed pages that are not flushed yet, oldest first.
+    /// The encoded storage pages that are not flushed yet, oldest first.
     pub(crate) sealed: Vec<SealedPage>,
-    /// The closed tiles, oldest first. All are newer than the sealed pages.
+    /// The closed tiles (sample buffers that wait to be encoded), oldest first. All are newer than
+    /// the pages in `sealed`.
     pub(crate) closed: Vec<ClosedTile>,
     /// The unflushed out-of-order samples, ordered by log index.
     pub(crate) out_of_order: Option<Arc<OutOfOrderSamples>>,
 }
 
-/// Buffers that are reused when tiles are sealed into pages.
+/// Scratch buffers that are reused when buffered samples are encoded into storage pages.
 #[derive(Debug, Default)]
 pub(crate) struct TileScratch {
     builder: PageBuilder,
@@ -192,8 +204,8 @@ impl Source {
         }
     }
 
-    /// Grows the slot list to include `slot`.
-    pub(crate) fn reserve_slot(&mut self, slot: u32) {
+    /// Grows the list of per-series states to include the index `slot`.
+    pub(crate) fn ensure_series_slot_exists(&mut self, slot: u32) {
         let needed = slot as usize + 1;
         if needed > self.slots.len() {
             if needed > self.slots.capacity() {
@@ -204,8 +216,9 @@ impl Source {
         }
     }
 
-    /// Returns the open tile for writing, and opens one if there is none.
-    pub(crate) fn get_or_open_tile(&mut self, clock: i64) -> &mut Tile {
+    /// Returns the open tile (buffer of recent samples) for writing, and opens one if there is
+    /// none.
+    pub(crate) fn get_or_open_head_tile(&mut self, clock: i64) -> &mut Tile {
         if self.tile.is_none() {
             self.tile_opened_at = clock;
         }
@@ -215,18 +228,21 @@ impl Source {
         Arc::make_mut(tile)
     }
 
-    /// Closes the open tile. Returns `false` if there was none.
-    pub(crate) fn close_tile(&mut self, sequence: u64) -> bool {
+    /// Closes the open tile (buffer of recent samples) to further writes. Returns `false` if there
+    /// was none.
+    pub(crate) fn close_head_tile(&mut self, sequence: u64) -> bool {
         let Some(tile) = self.tile.take() else { return false };
         self.next_tile_is_sparse = tile.next_tile_is_sparse();
-        let carried_over = self.extras.as_ref().map(|extras| Arc::new(extras.without_open_tile()));
+        let carried_over =
+            self.extras.as_ref().map(|extras| Arc::new(extras.clone_with_only_newest_samples()));
         let extras = std::mem::replace(&mut self.extras, carried_over);
         self.closed.push(ClosedTile { tile, extras, sequence });
         true
     }
 
-    /// Replaces the oldest closed tile with its `pages`, and returns their total size in bytes.
-    pub(crate) fn seal_oldest_tile(&mut self, pages: Vec<BuiltPage>) -> u64 {
+    /// Replaces the oldest closed tile (sample buffer) with the `pages` encoded from it, and
+    /// returns their total size in bytes.
+    pub(crate) fn replace_oldest_tile_with_pages(&mut self, pages: Vec<BuiltPage>) -> u64 {
         let mut total_bytes = 0;
         for BuiltPage { group, day, min_time, max_time, bytes } in pages {
             total_bytes += bytes.len() as u64;
@@ -248,19 +264,21 @@ impl Source {
         total_bytes
     }
 
-    /// Returns whether the open tile should be sealed.
-    pub(crate) fn is_tile_full(&self) -> bool {
+    /// Returns whether the open tile (buffer of recent samples) is full and should be encoded into
+    /// pages.
+    pub(crate) fn is_head_tile_full(&self) -> bool {
         self.tile.as_ref().is_some_and(|tile| tile.is_full())
-            || self.extras.as_ref().is_some_and(|extras| extras.is_full())
+            || self.extras.as_ref().is_some_and(|extras| extras.has_reached_histogram_memory_limit())
     }
 
     /// Returns the histograms and start timestamps for writing, and creates them if needed.
-    pub(crate) fn extras_mut(&mut self) -> &mut Extras {
+    pub(crate) fn histograms_and_start_timestamps_mut(&mut self) -> &mut Extras {
         Arc::make_mut(self.extras.get_or_insert_default())
     }
 
-    /// Returns the sample of `slot` at `timestamp`, if it is the slot's newest sample or is in the
-    /// open tile. `timestamp` must not be after the newest sample.
+    /// Returns the sample of the series `slot` at `timestamp`, if it is the series' newest sample
+    /// or is in the open tile (buffer of recent samples). `timestamp` must not be after the newest
+    /// sample.
     pub(crate) fn find_recent_sample(&self, slot: u32, timestamp: i64) -> Option<StoredSample> {
         let state = self.slots.get(slot as usize)?;
         let extras = self.extras.as_deref();
@@ -271,18 +289,18 @@ impl Source {
             );
         }
 
-        let bits = self.tile.as_ref()?.get(slot, timestamp)?;
+        let bits = self.tile.as_ref()?.get_sample_bits(slot, timestamp)?;
         let histogram = extras.and_then(|extras| extras.histogram_at(slot, timestamp));
         Some(histogram.map_or(StoredSample::Float(bits), |h| StoredSample::Histogram(Arc::clone(h))))
     }
 
     /// Adds an out-of-order sample.
-    pub(crate) fn push_out_of_order(&mut self, sample: OutOfOrderSample) {
+    pub(crate) fn push_out_of_order_sample(&mut self, sample: OutOfOrderSample) {
         Arc::make_mut(self.out_of_order.get_or_insert_default()).push(sample);
     }
 
-    /// Removes the samples in `range` of the slots in the bitmap `slots`, both from the open tile
-    /// and from the out-of-order rows.
+    /// Removes the samples in `range` of the series in the bitmap `slots`, both from the open tile
+    /// (buffer of recent samples) and from the out-of-order samples.
     pub(crate) fn remove_samples(&mut self, slots: &[u64], range: TimeRange) {
         let inclusive_range = range.after.saturating_add(1)..=range.until;
         let newest = |slot: &u32| self.slots.get(*slot as usize).map(|s| s.last_timestamp);
@@ -297,8 +315,9 @@ impl Source {
             Arc::make_mut(extras).remove_histograms(slots, &inclusive_range);
         }
         if let Some(out_of_order) = &self.out_of_order {
-            self.out_of_order = out_of_order
-                .clone_matching(|s| !has_bit(slots, s.slot) || !inclusive_range.contains(&s.timestamp));
+            self.out_of_order = out_of_order.clone_matching_samples(|s| {
+                !has_bit(slots, s.slot) || !inclusive_range.contains(&s.timestamp)
+            });
         }
     }
 
@@ -319,7 +338,7 @@ impl Source {
     }
 }
 
-/// A newly built page that is not added to its source yet.
+/// A newly encoded storage page that is not added to its target's in-memory pages yet.
 pub(crate) struct BuiltPage {
     pub(crate) group: u32,
     pub(crate) day: i64,
@@ -328,7 +347,7 @@ pub(crate) struct BuiltPage {
     pub(crate) bytes: Arc<[u8]>,
 }
 
-/// The samples of a source that are not sealed yet.
+/// The buffered samples of one target that are not encoded into storage pages yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenSamples<'a> {
     pub(crate) tile: &'a Tile,
@@ -336,12 +355,12 @@ pub(crate) struct OpenSamples<'a> {
 }
 
 impl OpenSamples<'_> {
-    /// Appends the samples of `slot` with timestamps in `range`, ascending.
+    /// Appends to `out` the samples of the series with index `slot` that lie in `range`, ascending.
     pub(crate) fn read_series(&self, slot: u32, range: &std::ops::RangeInclusive<i64>, out: &mut SeriesData) {
         let from = out.timestamps.len();
         self.tile.read_series(slot, range, &mut out.timestamps, &mut out.values);
         if let Some(extras) = self.extras {
-            extras.attach_to_samples(slot, from, out);
+            extras.attach_histograms_and_start_timestamps(slot, from, out);
         }
         if !out.starts.is_empty() {
             out.starts.resize(out.timestamps.len(), 0);
@@ -349,8 +368,8 @@ impl OpenSamples<'_> {
     }
 }
 
-/// Builds the pages for a tile's samples in `range`, one group of 64 slots at a time.
-pub(crate) fn build_pages(
+/// Encodes the buffered `samples` in `range` into storage pages, one group of 64 series at a time.
+pub(crate) fn encode_samples_into_pages(
     samples: OpenSamples<'_>,
     n_slots: usize,
     range: &std::ops::RangeInclusive<i64>,
@@ -362,13 +381,15 @@ pub(crate) fn build_pages(
     for first in (0..n_slots).step_by(MAX_SERIES) {
         let group = (first / MAX_SERIES) as u32;
         let mut page_start = *range.start();
-        // If a slot has more rows than fit into a page, the group gets an additional page.
+        // If a series has more samples than fit into a page, its group of series gets an additional
+        // page.
         loop {
             builder.begin_page(meta);
             let mut next_page_start = None::<i64>;
             for slot in first..(first + MAX_SERIES).min(n_slots) {
                 if !samples.tile.is_sparse() {
-                    // A dense tile always has fewer rows than a page can hold.
+                    // A tile (sample buffer) in the dense layout always has fewer samples per
+                    // series than a page can hold.
                     break;
                 }
                 data.clear();
@@ -404,7 +425,7 @@ pub(crate) fn build_pages(
             }
 
             let mut bytes = Vec::new();
-            if let Ok(summary) = builder.finish(&mut bytes) {
+            if let Ok(summary) = builder.finish_page(&mut bytes) {
                 let min_time = summary.min_time;
                 let max_time = summary.max_time;
                 emit(BuiltPage { group, day: day_of(min_time), min_time, max_time, bytes: bytes.into() });

@@ -1,5 +1,6 @@
-//! The sources of a head by id. Ids are never reused, because the stored data of past days
-//! identifies series by source and slot.
+//! The sources of a head by id; a source is the set of series of one scrape target. Ids are never
+//! reused, because the stored data of past days identifies a series by its source and its index
+//! (slot) in it.
 //!
 //! A log entry *retires* a source whose series are all evicted: no later entry refers to it, and a
 //! target that returns gets a new source. Each replica removes a retired source once its series
@@ -16,12 +17,13 @@ use super::source::{NO_SERIES, Source};
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
     by_id: HashMap<u32, Box<Source>>,
-    /// The source ids in sorted order, so that all replicas iterate over the sources in the same
-    /// order.
+    /// The ids of the scrape sources in sorted order, so that all replicas iterate over them in the
+    /// same order.
     ids: BTreeSet<u32>,
-    /// The next source id, which is greater than every id ever used.
+    /// The id for the next scrape source, which is greater than every id ever used.
     pub(crate) next_id: u32,
-    /// The ids of the sources that are retired but not removed yet.
+    /// The ids of the scrape sources that are retired (no later log entry refers to them) but not
+    /// yet removed from memory.
     pub(crate) retired: BTreeSet<u32>,
 }
 
@@ -36,8 +38,9 @@ impl Sources {
         self.by_id.get_mut(&id).map(AsMut::as_mut)
     }
 
-    /// Returns whether the source exists and is not retired.
-    pub(crate) fn is_active(&self, id: u32) -> bool {
+    /// Returns whether the scrape source `id` exists and is not retired, so that log entries may
+    /// still refer to it.
+    pub(crate) fn exists_and_is_not_retired(&self, id: u32) -> bool {
         self.by_id.contains_key(&id) && !self.retired.contains(&id)
     }
 
@@ -53,17 +56,17 @@ impl Sources {
         self.retired.remove(&id);
     }
 
-    /// Returns the source ids in ascending order.
+    /// Returns the ids of the scrape sources in ascending order.
     pub(crate) fn sorted_ids(&self) -> Vec<u32> {
         self.ids.iter().copied().collect()
     }
 
-    /// Iterates over the sources with their ids, in ascending order.
+    /// Iterates over the scrape sources with their ids, in ascending order.
     pub(crate) fn iter_with_ids(&self) -> impl Iterator<Item = (u32, &Source)> {
         self.ids.iter().map(|id| (*id, &self[*id]))
     }
 
-    /// Iterates over the sources in ascending order of id.
+    /// Iterates over the scrape sources in ascending order of id.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Source> {
         self.iter_with_ids().map(|(_, source)| source)
     }
@@ -86,30 +89,32 @@ impl IndexMut<u32> for Sources {
 }
 
 impl Source {
-    /// Returns whether all series of the source have left memory.
-    pub(crate) fn has_no_series(&self) -> bool {
+    /// Returns whether all series of this scrape source have left memory.
+    pub(crate) fn has_no_series_in_memory(&self) -> bool {
         self.slots.iter().all(|slot| slot.series == NO_SERIES)
     }
 }
 
 impl Head {
-    /// Retires a source as of the entry at `index`, unless it has gained a series since the leader
-    /// selected it.
-    pub(crate) fn retire_source(&mut self, id: u32, index: u64) {
+    /// Retires a scrape source, so that no log entry after `index` refers to it, unless it has
+    /// gained a series since the leader selected it.
+    pub(crate) fn retire_evicted_scrape_source(&mut self, id: u32, index: u64) {
         let has_ended = |sid: u32| sid == NO_SERIES || self.series.is_evicted(sid);
-        if !self.sources.is_active(id) || !self.sources[id].slots.iter().all(|slot| has_ended(slot.series)) {
+        if !self.sources.exists_and_is_not_retired(id)
+            || !self.sources[id].slots.iter().all(|slot| has_ended(slot.series))
+        {
             return;
         }
 
-        self.close_tile(id, index);
+        self.close_open_sample_tile(id, index);
         for slot in &mut self.sources[id].slots {
-            self.targets.release_slot(std::mem::take(&mut slot.target));
+            self.targets.release_series_slot(std::mem::take(&mut slot.target));
         }
-        self.mark_source_retired(id);
+        self.mark_scrape_source_retired(id);
         self.changes.retired = true;
     }
 
-    pub(crate) fn mark_source_retired(&mut self, id: u32) {
+    pub(crate) fn mark_scrape_source_retired(&mut self, id: u32) {
         let Some(key) = self.sources.get(id).map(|source| (source.tenant, source.key)) else { return };
         if self.source_by_key.get(&key) == Some(&id) {
             self.source_by_key.remove(&key);

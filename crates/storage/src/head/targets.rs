@@ -1,5 +1,5 @@
-//! Tracks which slots a scrape target writes, so that slots missing from its next scrape get
-//! staleness markers.
+//! Tracks which slots (in-memory series) a scrape target writes, so that series missing from its
+//! next scrape get staleness markers.
 //!
 //! The last target that wrote a slot owns it. A scrape older than the target's newest one changes
 //! nothing.
@@ -18,14 +18,15 @@ pub(crate) struct Target {
     pub(crate) id: u64,
     /// The timestamp of the target's newest scrape, in ms.
     pub(crate) last_scrape: i64,
-    /// The number of slots that the target owns.
+    /// The number of series slots that this scrape target owns, as their last writer.
     n_slots: u32,
-    /// The sources in which the target may own slots, ascending.
+    /// The sources (groups of series with the same tenant, job and instance) in which the scrape
+    /// target may own series, ascending.
     sources: Vec<u32>,
 }
 
-/// The scrape targets that currently write to slots. Slots refer to a target by its number, which
-/// starts at 1.
+/// The scrape targets that currently write to in-memory series. A series refers to its target by
+/// the target's number, which starts at 1.
 #[derive(Debug, Default)]
 pub(crate) struct Targets {
     targets: Vec<Target>,
@@ -39,8 +40,9 @@ impl Targets {
         self.by_id.get(&id).map(|at| self.targets[*at as usize - 1].last_scrape)
     }
 
-    /// Returns the sources in which target `id` may own slots.
-    pub(crate) fn sources_of_target(&self, id: u64) -> impl Iterator<Item = u32> + '_ {
+    /// Returns the sources (groups of series with the same tenant, job and instance) in which
+    /// scrape target `id` may own series.
+    pub(crate) fn series_sources_of_scrape_target(&self, id: u64) -> impl Iterator<Item = u32> + '_ {
         self.by_id.get(&id).into_iter().flat_map(|at| self.targets[*at as usize - 1].sources.iter().copied())
     }
 
@@ -50,7 +52,7 @@ impl Targets {
     }
 
     /// Restores a persisted scrape target under its previous number.
-    pub(crate) fn load_target(&mut self, number: u32, id: u64, last_scrape: i64) {
+    pub(crate) fn restore_scrape_target(&mut self, number: u32, id: u64, last_scrape: i64) {
         while (self.targets.len() as u32) < number {
             self.targets.push(Target::default());
         }
@@ -58,9 +60,10 @@ impl Targets {
         self.by_id.insert(id, number);
     }
 
-    /// Records, while loading, that scrape target `number` owns a slot in `source`. Must be called
-    /// after all targets are loaded, in source order. Returns `false` if `number` is out of range.
-    pub(crate) fn load_slot_owner(&mut self, number: u32, source: u32) -> bool {
+    /// Records, while loading, that scrape target `number` owns one series of the series group
+    /// `source`. Must be called after all targets are loaded, in ascending order of `source`.
+    /// Returns `false` if `number` is out of range.
+    pub(crate) fn restore_series_slot_owner(&mut self, number: u32, source: u32) -> bool {
         let Some(target) = (number as usize).checked_sub(1).and_then(|at| self.targets.get_mut(at)) else {
             return false;
         };
@@ -85,9 +88,9 @@ impl Targets {
         }
     }
 
-    /// Records that scrape target `number` no longer owns one of its slots. Does nothing for 0,
+    /// Records that scrape target `number` no longer owns one of its series. Does nothing for 0,
     /// which stands for no target.
-    pub(crate) fn release_slot(&mut self, number: u32) {
+    pub(crate) fn release_series_slot(&mut self, number: u32) {
         let Some(index) = (number as usize).checked_sub(1) else { return };
         let target = &mut self.targets[index];
         target.n_slots -= 1;
@@ -115,14 +118,16 @@ impl Targets {
     }
 
     /// Returns whether a scrape of target `id` at `timestamp` is its newest. A recorded scrape that
-    /// a wrong clock put far ahead of `clock` is ignored.
+    /// a wrong clock put far ahead of `clock`, the newest leader time in the applied log entries,
+    /// is ignored.
     pub(crate) fn is_newest_scrape(&self, id: u64, timestamp: i64, clock: i64) -> bool {
         self.last_scrape_time(id).is_none_or(|last| last < timestamp || is_far_future(last, clock))
     }
 
-    /// Records a complete scrape of target `id` at `timestamp`, and returns the slots that need a
-    /// staleness marker, ascending. `clock` is the shard's clock. `seen` has a bitmap of the
-    /// scraped slots for each source, ascending by source.
+    /// Records a complete scrape of target `id` at `timestamp`, and returns the slots of the series
+    /// that need a staleness marker, ascending. `clock` is the newest leader time in the applied
+    /// log entries. `seen` has a bitmap of the scraped series for each source (the series of one
+    /// tenant, job and instance), ascending by source.
     pub(crate) fn record_scrape(
         &mut self,
         id: u64,
@@ -151,7 +156,7 @@ impl Targets {
                 if state.target != number {
                     let previous_owner = std::mem::replace(&mut state.target, number);
                     self.targets[number as usize - 1].n_slots += 1;
-                    self.release_slot(previous_owner);
+                    self.release_series_slot(previous_owner);
                 }
             }
             let target = &mut self.targets[number as usize - 1];
@@ -192,7 +197,7 @@ impl Targets {
             target.sources = owned_sources;
             if target.n_slots == 0 {
                 target.n_slots = 1;
-                self.release_slot(number);
+                self.release_series_slot(number);
             }
         }
 
@@ -214,7 +219,7 @@ mod tests {
         for id in 0..2 {
             sources.insert(id, crate::head::source::Source::new(0, id.into()));
             let source = &mut sources[id];
-            source.reserve_slot(69);
+            source.ensure_series_slot_exists(69);
             for slot in &mut source.slots {
                 slot.last_timestamp = 100;
             }

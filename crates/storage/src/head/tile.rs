@@ -1,4 +1,5 @@
-//! The open tile of a source: the samples that are not sealed yet.
+//! The open tile of a source: the newest samples of one target's series, which are not yet sealed
+//! into chunks. A series is identified by its slot, its index in the source.
 //!
 //! A *dense* tile has rows of all slots, ascending in time, with a presence bit per cell. It suits
 //! sources whose series share timestamps. A *sparse* tile has single samples chained by slot, for
@@ -13,25 +14,25 @@ use hashbrown::HashSet;
 use super::day_of;
 use super::slots::has_bit;
 
-/// The number of rows at which a dense tile is sealed, if its slots have at least half as many
-/// samples on average.
+/// The number of rows (timestamps) at which a dense tile of samples is sealed into chunks, if its
+/// series have at least half as many samples on average.
 const TARGET_ROWS: usize = 32;
 /// The number of rows at which a dense tile is always sealed.
 const MAX_ROWS: usize = 128;
 /// The number of samples at which a sparse tile is always sealed.
 const MAX_SPARSE_SAMPLES: usize = 1 << 18;
 
-/// One sample of a row, as (slot, bits of the float value).
+/// One sample among those of a timestamp, as (slot of its series, bits of the float value).
 pub(crate) type Cell = (u32, u64);
 
-/// The open tile of a source.
+/// The newest samples of one target's series, which are not yet sealed into chunks.
 #[derive(Clone, Debug)]
 pub(crate) enum Tile {
     Dense(DenseTile),
     Sparse(SparseTile),
 }
 
-/// A tile with one row of cells per timestamp.
+/// A target's unsealed samples, stored as one row per timestamp with a cell for each series.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DenseTile {
     timestamps: Vec<i64>,
@@ -42,11 +43,12 @@ pub(crate) struct DenseTile {
     n_samples: usize,
 }
 
-/// A tile with one linked list of samples per slot.
+/// A target's unsealed samples, stored as one linked list per series.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SparseTile {
     samples: Vec<SparseSample>,
-    /// For each slot, 1 + the position of its newest sample, or 0 if it has none.
+    /// For each series, by slot, 1 + the position of its newest sample in `samples`, or 0 if it has
+    /// none.
     newest: Vec<u32>,
     n_active_slots: usize,
 }
@@ -56,12 +58,12 @@ struct SparseSample {
     timestamp: i64,
     bits: u64,
     slot: u32,
-    /// 1 + the position of the slot's previous sample, or 0 if there is none.
+    /// 1 + the position of the same series' previous sample, or 0 if there is none.
     previous: u32,
 }
 
 impl Tile {
-    /// Creates an empty tile for a source with `n_slots` slots.
+    /// Creates an empty tile (buffer of unsealed samples) for a target with `n_slots` series.
     pub(crate) fn new(is_sparse: bool, n_slots: usize) -> Self {
         if is_sparse {
             Self::Sparse(SparseTile { newest: vec![0; n_slots], ..SparseTile::default() })
@@ -74,13 +76,14 @@ impl Tile {
         }
     }
 
-    /// Adds samples that share one timestamp. Each must be newer than the samples of its slot, and
-    /// `cells` must be sorted by slot. `n_slots` is the source's number of slots.
-    pub(crate) fn insert_row(&mut self, timestamp: i64, n_slots: usize, cells: &[Cell]) {
+    /// Adds samples that share one timestamp. Each must be newer than the samples of its series,
+    /// and `cells` must be sorted by series slot. `n_slots` is the number of slots of the target's
+    /// series.
+    pub(crate) fn insert_samples_at_timestamp(&mut self, timestamp: i64, n_slots: usize, cells: &[Cell]) {
         if let Self::Dense(dense) = self {
-            match dense.search_row(timestamp) {
+            match dense.search_row_by_timestamp(timestamp) {
                 Err(_) if dense.is_mostly_empty() => *self = Self::Sparse(dense.to_sparse()),
-                found => return dense.insert_cells(found, timestamp, n_slots, cells),
+                found => return dense.insert_samples_into_row(found, timestamp, n_slots, cells),
             }
         }
         if let Self::Sparse(sparse) = self {
@@ -90,10 +93,10 @@ impl Tile {
         }
     }
 
-    /// Adds a sample that is not newer than the samples of its slot, for the seeded bug
-    /// `RetryAppendsTwice`.
+    /// Adds a sample that is not newer than the samples of its series, for the deliberately seeded
+    /// bug `RetryAppendsTwice`.
     #[cfg(feature = "seeded_bugs")]
-    pub(crate) fn append_duplicate(&mut self, timestamp: i64, (slot, bits): Cell) {
+    pub(crate) fn append_duplicate_sample(&mut self, timestamp: i64, (slot, bits): Cell) {
         if let Self::Dense(dense) = self {
             *self = Self::Sparse(dense.to_sparse());
         }
@@ -102,12 +105,12 @@ impl Tile {
         }
     }
 
-    /// Returns the float bits of the sample at (`slot`, `timestamp`).
-    pub(crate) fn get(&self, slot: u32, timestamp: i64) -> Option<u64> {
+    /// Returns the float bits of the sample that the series in `slot` has at `timestamp`.
+    pub(crate) fn get_sample_bits(&self, slot: u32, timestamp: i64) -> Option<u64> {
         match self {
             Self::Dense(dense) => {
-                let row = dense.search_row(timestamp).ok()?;
-                dense.get_cell(row, slot as usize)
+                let row = dense.search_row_by_timestamp(timestamp).ok()?;
+                dense.get_sample_bits_in_row(row, slot as usize)
             }
             Self::Sparse(sparse) => sparse
                 .samples_newest_first(slot)
@@ -117,7 +120,8 @@ impl Tile {
         }
     }
 
-    /// Appends the samples of `slot` with timestamps in `range`, ascending.
+    /// Appends the samples in `range` of the series in `slot` to `timestamps` and `values`, oldest
+    /// first.
     pub(crate) fn read_series(
         &self,
         slot: u32,
@@ -163,7 +167,8 @@ impl Tile {
         }
     }
 
-    /// Removes the samples with timestamps in `range` from the slots in the bitmap `slots`.
+    /// Removes the samples with timestamps in `range` from the series whose slots are set in the
+    /// bitmap `slots`.
     pub(crate) fn remove_samples(&mut self, slots: &[u64], range: &RangeInclusive<i64>) {
         match self {
             Self::Dense(dense) => {
@@ -193,7 +198,7 @@ impl Tile {
         }
     }
 
-    /// Returns whether the tile should be sealed.
+    /// Returns whether the tile has enough samples to be sealed into chunks.
     pub(crate) fn is_full(&self) -> bool {
         match self {
             Self::Dense(dense) => {
@@ -207,13 +212,14 @@ impl Tile {
         }
     }
 
-    /// Returns whether the source's next tile should be sparse.
+    /// Returns whether the target's next tile of samples should use the sparse layout (one list per
+    /// series).
     pub(crate) fn next_tile_is_sparse(&self) -> bool {
         match self {
             Self::Dense(_) => false,
             Self::Sparse(sparse) => {
-                // The next tile is sparse if this one has more distinct timestamps than this
-                // threshold, so counting stops there.
+                // The next tile uses the sparse layout if this tile's samples have more than
+                // `max_timestamps` distinct timestamps, so counting stops there.
                 let Some(max_timestamps) = (sparse.samples.len() * 4).checked_div(sparse.n_active_slots)
                 else {
                     return false;
@@ -270,8 +276,8 @@ impl Tile {
         }
     }
 
-    /// Returns the number of slots that the tile has capacity for.
-    pub(crate) fn n_slots(&self) -> usize {
+    /// Returns the number of series slots that the tile has capacity for.
+    pub(crate) fn n_series_slots(&self) -> usize {
         match self {
             Self::Dense(dense) => dense.stride,
             Self::Sparse(sparse) => sparse.newest.len(),
@@ -290,25 +296,30 @@ impl Tile {
     pub(crate) fn create_empty_rows(&mut self, timestamps: &[i64]) {
         if let Self::Dense(dense) = self {
             for timestamp in timestamps {
-                let found = dense.search_row(*timestamp);
-                dense.insert_cells(found, *timestamp, dense.stride, &[]);
+                let found = dense.search_row_by_timestamp(*timestamp);
+                dense.insert_samples_into_row(found, *timestamp, dense.stride, &[]);
             }
         }
     }
 
-    /// Restores one sample: sets a cell of a row from [`Tile::create_empty_rows`], or appends to a
-    /// sparse tile.
+    /// Restores one persisted sample: stores it in a row made by [`Tile::create_empty_rows`], or
+    /// appends it if the tile has the sparse layout.
     pub(crate) fn load_sample(&mut self, slot: u32, timestamp: i64, bits: u64) {
         match self {
             Self::Dense(dense) => {
-                let found = dense.search_row(timestamp);
-                dense.insert_cells(found, timestamp, dense.stride.max(slot as usize + 1), &[(slot, bits)]);
+                let found = dense.search_row_by_timestamp(timestamp);
+                dense.insert_samples_into_row(
+                    found,
+                    timestamp,
+                    dense.stride.max(slot as usize + 1),
+                    &[(slot, bits)],
+                );
             }
             Self::Sparse(sparse) => sparse.push(slot, timestamp, bits),
         }
     }
 
-    /// Returns the memory use in bytes.
+    /// Returns the memory use of the tile's sample buffers in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         match self {
             Self::Dense(dense) => {
@@ -320,7 +331,7 @@ impl Tile {
 }
 
 impl DenseTile {
-    fn search_row(&self, timestamp: i64) -> Result<usize, usize> {
+    fn search_row_by_timestamp(&self, timestamp: i64) -> Result<usize, usize> {
         match self.timestamps.last() {
             Some(last) if *last == timestamp => Ok(self.timestamps.len() - 1),
             Some(last) if *last > timestamp => self.timestamps.binary_search(&timestamp),
@@ -328,7 +339,7 @@ impl DenseTile {
         }
     }
 
-    fn get_cell(&self, row: usize, slot: usize) -> Option<u64> {
+    fn get_sample_bits_in_row(&self, row: usize, slot: usize) -> Option<u64> {
         let present =
             slot < self.stride && self.present[row * self.words_per_row + slot / 64] >> (slot % 64) & 1 == 1;
         present.then(|| self.values[row * self.stride + slot])
@@ -338,12 +349,18 @@ impl DenseTile {
         self.timestamps.len() >= 8 && self.n_samples * 8 < self.timestamps.len() * self.stride
     }
 
-    fn insert_cells(&mut self, found: Result<usize, usize>, timestamp: i64, n_slots: usize, cells: &[Cell]) {
+    fn insert_samples_into_row(
+        &mut self,
+        found: Result<usize, usize>,
+        timestamp: i64,
+        n_slots: usize,
+        cells: &[Cell],
+    ) {
         if n_slots > self.stride {
-            self.grow_slots(n_slots);
+            self.grow_series_slots(n_slots);
         }
         let row = found.unwrap_or_else(|at| {
-            self.reserve_row();
+            self.reserve_space_for_sample_row();
             self.timestamps.insert(at, timestamp);
             insert_zeros(&mut self.values, at * self.stride, self.stride);
             insert_zeros(&mut self.present, at * self.words_per_row, self.words_per_row);
@@ -362,7 +379,7 @@ impl DenseTile {
 
     /// Reserves space for one more row. The buffers grow by a quarter of a tile rather than by
     /// doubling, because tiles hold most of a shard's memory.
-    fn reserve_row(&mut self) {
+    fn reserve_space_for_sample_row(&mut self) {
         if self.values.capacity() < self.values.len() + self.stride {
             let rows = TARGET_ROWS / 4;
             self.timestamps.reserve_exact(rows);
@@ -371,7 +388,7 @@ impl DenseTile {
         }
     }
 
-    fn grow_slots(&mut self, n_slots: usize) {
+    fn grow_series_slots(&mut self, n_slots: usize) {
         let stride = n_slots;
         let words = n_slots.div_ceil(64);
         let rows = self.timestamps.len();
@@ -391,7 +408,7 @@ impl DenseTile {
         let mut sparse = SparseTile { newest: vec![0; self.stride], ..SparseTile::default() };
         for (row, timestamp) in self.timestamps.iter().enumerate() {
             for slot in 0..self.stride {
-                if let Some(bits) = self.get_cell(row, slot) {
+                if let Some(bits) = self.get_sample_bits_in_row(row, slot) {
                     sparse.push(slot as u32, *timestamp, bits);
                 }
             }
@@ -439,7 +456,7 @@ mod tests {
 
     use super::*;
 
-    fn slot_samples(tile: &Tile, slot: u32) -> Vec<(i64, u64)> {
+    fn samples_of_series_slot(tile: &Tile, slot: u32) -> Vec<(i64, u64)> {
         let mut timestamps = Vec::new();
         let mut values = Vec::new();
         tile.read_series(slot, &(i64::MIN..=i64::MAX), &mut timestamps, &mut values);
@@ -467,21 +484,21 @@ mod tests {
                     slots = slots.max(*slot as usize + 1);
                     model.entry(*slot).or_default().insert(timestamp, *bits);
                 }
-                tile.insert_row(timestamp, slots, &cells);
+                tile.insert_samples_at_timestamp(timestamp, slots, &cells);
             }
 
             for slot in 0..70 {
                 let expected: Vec<_> = model.get(&slot).into_iter().flatten().map(|(t, b)| (*t, *b)).collect();
-                prop_assert_eq!(slot_samples(&tile, slot), expected);
+                prop_assert_eq!(samples_of_series_slot(&tile, slot), expected);
                 for t in 0..40 {
-                    prop_assert_eq!(tile.get(slot, t), model.get(&slot).and_then(|m| m.get(&t)).copied());
+                    prop_assert_eq!(tile.get_sample_bits(slot, t), model.get(&slot).and_then(|m| m.get(&t)).copied());
                 }
             }
 
             tile.remove_samples(&[0b10], &(10..=20));
             let expected: Vec<_> =
                 model.get(&1).into_iter().flatten().filter(|(t, _)| !(10..=20).contains(*t)).map(|(t, b)| (*t, *b)).collect();
-            prop_assert_eq!(slot_samples(&tile, 1), expected);
+            prop_assert_eq!(samples_of_series_slot(&tile, 1), expected);
         }
     }
 
@@ -489,11 +506,11 @@ mod tests {
     fn nearly_empty_rows_turn_a_tile_sparse() {
         let mut tile = Tile::new(false, 100);
         for i in 0..20 {
-            tile.insert_row(i, 100, &[(i as u32, 1)]);
+            tile.insert_samples_at_timestamp(i, 100, &[(i as u32, 1)]);
         }
         assert!(tile.is_sparse());
         assert!(tile.next_tile_is_sparse());
-        assert_eq!(slot_samples(&tile, 7), [(7, 1)]);
+        assert_eq!(samples_of_series_slot(&tile, 7), [(7, 1)]);
     }
 
     #[test]
@@ -501,7 +518,7 @@ mod tests {
         let mut tile = Tile::new(false, 2);
         for i in 0..32 {
             assert!(!tile.is_full());
-            tile.insert_row(i, 2, &[(0, 1), (1, 2)]);
+            tile.insert_samples_at_timestamp(i, 2, &[(0, 1), (1, 2)]);
         }
         assert!(tile.is_full() && !tile.is_sparse());
     }

@@ -3,7 +3,7 @@
 
 /// The number of series ordinals in one block of the forward index.
 const BLOCK_LEN: usize = 256;
-/// The offset that marks an ordinal without a series.
+/// The byte offset that marks an unused series ordinal in a block of the forward index.
 const ABSENT: u32 = u32::MAX;
 
 #[derive(Clone, Debug)]
@@ -93,7 +93,7 @@ impl ForwardIndex {
     /// Returns the label pair numbers of series `ordinal`, ordered by label name. The iterator is
     /// empty if the series is absent.
     #[inline]
-    pub(super) fn pair_numbers(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
+    pub(super) fn label_pair_numbers(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
         let (block, offset) = block_and_offset(ordinal);
         let block = self.blocks.get(block).and_then(Option::as_deref);
         let mut rest = block.map_or(&[][..], |b| b.bytes.get(b.offsets[offset] as usize..).unwrap_or(&[]));

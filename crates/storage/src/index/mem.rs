@@ -6,7 +6,7 @@ use std::hash::BuildHasher;
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use model::labels::push_label_pair;
 use model::seam::Terms;
-use model::strings::widen_hash;
+use model::strings::widen_hash_to_64_bits;
 use model::{Labels, Matcher, StringList};
 use roaring::RoaringBitmap;
 
@@ -61,9 +61,9 @@ pub(super) struct LabelPair {
 
 impl LabelPair {
     /// Adds the series with the ordinals `first..=last` to the postings of this label pair.
-    fn insert_ordinals(&mut self, first: u32, last: u32) {
+    fn add_ordinal_range_to_postings(&mut self, first: u32, last: u32) {
         let was_empty = matches!(self.postings, Postings::None);
-        self.postings.insert_run(first..=last);
+        self.postings.insert_consecutive_series_ordinals(first..=last);
         if was_empty || first > self.last.saturating_add(1) {
             self.tail_run_start = first;
         }
@@ -88,7 +88,7 @@ impl MemIndex {
     }
 
     /// Returns the number of distinct label pairs.
-    pub fn n_label_pairs(&self) -> usize {
+    pub fn label_pair_count(&self) -> usize {
         self.pair_numbers.len()
     }
 
@@ -103,8 +103,8 @@ impl MemIndex {
         let mut len = 0;
         let mut overflow = Vec::new();
         for (name, value) in labels {
-            let number = self.intern_pair(name, value);
-            self.pairs[number].insert_ordinals(ordinal, ordinal);
+            let number = self.intern_label_pair(name, value);
+            self.pairs[number].add_ordinal_range_to_postings(ordinal, ordinal);
             match pairs.get_mut(len) {
                 Some(slot) => {
                     *slot = number;
@@ -119,12 +119,16 @@ impl MemIndex {
         }
 
         self.forward.insert(ordinal, if overflow.is_empty() { &pairs[..len] } else { &overflow });
-        self.record_inserts(1);
+        self.count_inserts_and_optimize_if_due(1);
     }
 
     /// Adds new series with consecutive ordinals, starting at `first`. Adjacent series share most
     /// label pairs, and a run of series with the same pair costs only one lookup and one insertion.
-    pub fn insert_consecutive<'a>(&mut self, first: u32, series: impl IntoIterator<Item = &'a Labels>) {
+    pub fn insert_consecutive_series<'a>(
+        &mut self,
+        first: u32,
+        series: impl IntoIterator<Item = &'a Labels>,
+    ) {
         // For each label position of the previous series, `runs` holds the label pair and the first
         // ordinal of its run, and `numbers` holds the pair's number.
         let mut runs = Vec::new();
@@ -135,29 +139,29 @@ impl MemIndex {
             for pair in labels {
                 if len == runs.len() {
                     runs.push((pair, ordinal));
-                    numbers.push(self.intern_pair(pair.0, pair.1));
+                    numbers.push(self.intern_label_pair(pair.0, pair.1));
                 } else if runs[len].0 != pair {
-                    self.pairs[numbers[len]].insert_ordinals(runs[len].1, ordinal - 1);
-                    (runs[len], numbers[len]) = ((pair, ordinal), self.intern_pair(pair.0, pair.1));
+                    self.pairs[numbers[len]].add_ordinal_range_to_postings(runs[len].1, ordinal - 1);
+                    (runs[len], numbers[len]) = ((pair, ordinal), self.intern_label_pair(pair.0, pair.1));
                 }
                 len += 1;
             }
 
             for ((_, start), number) in runs.drain(len..).zip(numbers.drain(len..)) {
-                self.pairs[number].insert_ordinals(start, ordinal - 1);
+                self.pairs[number].add_ordinal_range_to_postings(start, ordinal - 1);
             }
             self.forward.insert(ordinal, &numbers);
             ordinal += 1;
         }
 
         for ((_, start), number) in runs.into_iter().zip(numbers) {
-            self.pairs[number].insert_ordinals(start, ordinal - 1);
+            self.pairs[number].add_ordinal_range_to_postings(start, ordinal - 1);
         }
         let added = self.all_series.insert_range(first..ordinal);
-        self.record_inserts(added);
+        self.count_inserts_and_optimize_if_due(added);
     }
 
-    fn record_inserts(&mut self, n_series: u64) {
+    fn count_inserts_and_optimize_if_due(&mut self, n_series: u64) {
         self.inserts_since_optimize += n_series;
         if self.inserts_since_optimize >= 1024 && self.inserts_since_optimize * 4 >= self.all_series.len() {
             self.optimize_bitmaps();
@@ -175,21 +179,21 @@ impl MemIndex {
     }
 
     /// Removes the series `ordinal` and returns whether it existed. For many series,
-    /// [`Self::remove_all`] is cheaper.
+    /// [`Self::remove_series_set`] is cheaper.
     pub fn remove(&mut self, ordinal: u32) -> bool {
         let exists = self.all_series.contains(ordinal);
         if exists {
-            self.remove_all(&RoaringBitmap::from_iter([ordinal]));
+            self.remove_series_set(&RoaringBitmap::from_iter([ordinal]));
         }
         exists
     }
 
     /// Removes these series, and the label names and values that no other series has.
-    pub fn remove_all(&mut self, ordinals: &RoaringBitmap) {
+    pub fn remove_series_set(&mut self, ordinals: &RoaringBitmap) {
         let ordinals = ordinals & &self.all_series;
         let mut affected_pairs: Vec<u32> = Vec::new();
         for ordinal in &ordinals {
-            affected_pairs.extend(self.forward.pair_numbers(ordinal));
+            affected_pairs.extend(self.forward.label_pair_numbers(ordinal));
             self.forward.remove(ordinal);
         }
         self.all_series -= &ordinals;
@@ -200,12 +204,17 @@ impl MemIndex {
         for number in affected_pairs {
             let pair = &mut self.pairs[number];
             pair.postings.remove_all(&ordinals);
-            if let Some(span) = pair.postings.as_view().ordinal_range() {
+            if let Some(span) = pair.postings.as_postings_view().ordinal_range() {
                 (pair.first, pair.tail_run_start, pair.last) = (*span.start(), *span.end(), *span.end());
             } else {
-                let hash =
-                    hash_pair(&self.hasher, pair.name, &self.names[pair.name as usize].values[pair.value]);
-                if let Ok(entry) = self.pair_numbers.find_entry(widen_hash(hash), |(_, n)| *n == number) {
+                let hash = hash_label_pair(
+                    &self.hasher,
+                    pair.name,
+                    &self.names[pair.name as usize].values[pair.value],
+                );
+                if let Ok(entry) =
+                    self.pair_numbers.find_entry(widen_hash_to_64_bits(hash), |(_, n)| *n == number)
+                {
                     entry.remove();
                 }
                 names.push(pair.name);
@@ -224,30 +233,30 @@ impl MemIndex {
 
         self.pairs.free_empty_blocks();
         if self.pair_numbers.capacity() > 1024 && self.pair_numbers.capacity() / 4 > self.pair_numbers.len() {
-            self.pair_numbers.shrink_to_fit(|(hash, _)| widen_hash(*hash));
+            self.pair_numbers.shrink_to_fit(|(hash, _)| widen_hash_to_64_bits(*hash));
         }
     }
 
     /// Appends the canonical bytes of the labels of `ordinal` (`Labels::as_bytes`). Appends nothing
     /// if the series is absent.
     pub fn append_label_bytes(&self, ordinal: u32, out: &mut Vec<u8>) {
-        for number in self.forward.pair_numbers(ordinal) {
-            let (name, value) = self.name_and_value(&self.pairs[number]);
+        for number in self.forward.label_pair_numbers(ordinal) {
+            let (name, value) = self.label_name_and_value(&self.pairs[number]);
             push_label_pair(out, name, value);
         }
     }
 
     fn series_labels(&self, ordinal: u32) -> Labels {
-        self.labels_from_pairs(self.forward.pair_numbers(ordinal))
+        self.labels_from_pairs(self.forward.label_pair_numbers(ordinal))
     }
 
     fn labels_from_pairs(&self, pairs: impl Iterator<Item = u32>) -> Labels {
-        Labels::from_sorted_pairs(pairs.map(|number| self.name_and_value(&self.pairs[number])))
+        Labels::from_sorted_pairs(pairs.map(|number| self.label_name_and_value(&self.pairs[number])))
     }
 
     /// Returns the label name and value of `pair`.
     #[inline]
-    pub(super) fn name_and_value(&self, pair: &LabelPair) -> (&str, &str) {
+    pub(super) fn label_name_and_value(&self, pair: &LabelPair) -> (&str, &str) {
         let name = &self.names[pair.name as usize];
         (&name.text, &name.values[pair.value])
     }
@@ -271,7 +280,7 @@ impl MemIndex {
             let Some(wanted) = &wanted else { return self.series_labels(ordinal) };
             pairs.clear();
             let is_wanted = |pair: &u32| wanted.binary_search(&self.pairs[*pair].name).is_ok();
-            pairs.extend(self.forward.pair_numbers(ordinal).filter(is_wanted));
+            pairs.extend(self.forward.label_pair_numbers(ordinal).filter(is_wanted));
             if pairs != last_pairs {
                 last_labels = self.labels_from_pairs(pairs.iter().copied());
                 std::mem::swap(&mut pairs, &mut last_pairs);
@@ -283,7 +292,9 @@ impl MemIndex {
     /// Prefetches the label pairs of the series `ordinals` into the CPU cache, so that their cache
     /// misses overlap.
     pub(crate) fn prefetch_label_pairs(&self, ordinals: impl Iterator<Item = u32>) {
-        std::hint::black_box(ordinals.filter_map(|ordinal| self.forward.pair_numbers(ordinal).next()).max());
+        std::hint::black_box(
+            ordinals.filter_map(|ordinal| self.forward.label_pair_numbers(ordinal).next()).max(),
+        );
     }
 
     /// Returns the number of values of label `name`.
@@ -292,15 +303,15 @@ impl MemIndex {
     }
 
     /// Appends the serialized form of the index, which [`super::SealedIndex`] reads.
-    pub fn seal_into(&self, out: &mut Vec<u8>) -> Result<(), IndexError> {
-        seal::seal_index(self, out)
+    pub fn serialize_index_into(&self, out: &mut Vec<u8>) -> Result<(), IndexError> {
+        seal::serialize_immutable_label_index(self, out)
     }
 
-    pub(super) fn pairs_in_use(&self) -> impl Iterator<Item = &LabelPair> {
+    pub(super) fn label_pairs_in_use(&self) -> impl Iterator<Item = &LabelPair> {
         self.pairs.iter()
     }
 
-    pub(super) fn names_in_use(&self) -> impl Iterator<Item = (u32, &LabelName)> {
+    pub(super) fn label_names_in_use(&self) -> impl Iterator<Item = (u32, &LabelName)> {
         (0..).zip(&self.names).filter(|(_, name)| name.values.len() > 0)
     }
 
@@ -308,18 +319,18 @@ impl MemIndex {
         &self.all_series
     }
 
-    pub(super) fn pair_at(&self, number: u32) -> &LabelPair {
+    pub(super) fn label_pair_by_number(&self, number: u32) -> &LabelPair {
         &self.pairs[number]
     }
 
     /// Returns the label pair numbers of a series, ordered by label name.
     pub(super) fn series_pairs(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
-        self.forward.pair_numbers(ordinal)
+        self.forward.label_pair_numbers(ordinal)
     }
 
     /// Returns the number of the label pair, and interns the pair if it is new.
     #[allow(clippy::cast_possible_truncation, reason = "2^32 pairs would not fit into memory")]
-    fn intern_pair(&mut self, name: &str, value: &str) -> u32 {
+    fn intern_label_pair(&mut self, name: &str, value: &str) -> u32 {
         let name_number = match self.name_numbers.get(name) {
             Some(number) => *number,
             None => {
@@ -330,8 +341,8 @@ impl MemIndex {
             }
         };
 
-        let pair_hash = hash_pair(&self.hasher, name_number, value);
-        if let Some(number) = self.find_pair(pair_hash, name_number, value) {
+        let pair_hash = hash_label_pair(&self.hasher, name_number, value);
+        if let Some(number) = self.find_label_pair(pair_hash, name_number, value) {
             return number;
         }
 
@@ -345,37 +356,38 @@ impl MemIndex {
             tail_run_start: 0,
         });
         let entry = (pair_hash, number);
-        self.pair_numbers.insert_unique(widen_hash(pair_hash), entry, |(hash, _)| widen_hash(*hash));
+        self.pair_numbers
+            .insert_unique(widen_hash_to_64_bits(pair_hash), entry, |(hash, _)| widen_hash_to_64_bits(*hash));
         number
     }
 
-    /// Returns the number of the pair with this name and value. `hash` must come from
-    /// [`hash_pair`].
-    fn find_pair(&self, hash: u32, name: u32, value: &str) -> Option<u32> {
-        let is_same_pair = |pair: &LabelPair| pair.name == name && self.name_and_value(pair).1 == value;
+    /// Returns the number of the label pair with this name and value. `hash` must come from
+    /// [`hash_label_pair`].
+    fn find_label_pair(&self, hash: u32, name: u32, value: &str) -> Option<u32> {
+        let is_same_pair = |pair: &LabelPair| pair.name == name && self.label_name_and_value(pair).1 == value;
         let is_match =
             |(stored_hash, number): &(u32, u32)| *stored_hash == hash && is_same_pair(&self.pairs[*number]);
-        self.pair_numbers.find(widen_hash(hash), is_match).map(|(_, number)| *number)
+        self.pair_numbers.find(widen_hash_to_64_bits(hash), is_match).map(|(_, number)| *number)
     }
 }
 
-fn hash_pair(hasher: &DefaultHashBuilder, name: u32, value: &str) -> u32 {
+fn hash_label_pair(hasher: &DefaultHashBuilder, name: u32, value: &str) -> u32 {
     hasher.hash_one((name, value)) as u32
 }
 
 impl IndexView for MemIndex {
     const PAIRS_COST: u64 = 1;
 
-    fn all_ordinals(&self) -> &RoaringBitmap {
+    fn all_series_ordinals(&self) -> &RoaringBitmap {
         &self.all_series
     }
 
-    fn find_name(&self, name: &str) -> Result<Option<u32>, IndexError> {
+    fn find_label_name_number(&self, name: &str) -> Result<Option<u32>, IndexError> {
         Ok(self.name_numbers.get(name).copied().filter(|n| self.names[*n as usize].values.len() > 0))
     }
 
-    fn visit_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
-        let mut names: Vec<(u32, &LabelName)> = self.names_in_use().collect();
+    fn visit_label_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
+        let mut names: Vec<(u32, &LabelName)> = self.label_names_in_use().collect();
         names.sort_unstable_by(|a, b| a.1.text.cmp(&b.1.text));
         for (number, name) in names {
             visit(number, &name.text);
@@ -383,16 +395,16 @@ impl IndexView for MemIndex {
         Ok(())
     }
 
-    fn value_count(&self, name: u32) -> Result<usize, IndexError> {
+    fn label_value_count(&self, name: u32) -> Result<usize, IndexError> {
         Ok(self.names[name as usize].values.len())
     }
 
     fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError> {
-        let found = self.find_pair(hash_pair(&self.hasher, name, value), name, value);
-        Ok(found.map(|number| self.pairs[number].postings.as_view()))
+        let found = self.find_label_pair(hash_label_pair(&self.hasher, name, value), name, value);
+        Ok(found.map(|number| self.pairs[number].postings.as_postings_view()))
     }
 
-    fn visit_values<'s>(
+    fn visit_label_values<'s>(
         &'s self,
         name: u32,
         prefix: &str,
@@ -400,7 +412,7 @@ impl IndexView for MemIndex {
     ) -> Result<(), IndexError> {
         let values = &self.names[name as usize].values;
         for value in values.values_with_prefix(prefix) {
-            if !visit(&values[value], &|| Ok(self.pairs[value.pair].postings.as_view()))? {
+            if !visit(&values[value], &|| Ok(self.pairs[value.pair].postings.as_postings_view()))? {
                 break;
             }
         }
@@ -409,7 +421,7 @@ impl IndexView for MemIndex {
 
     /// Processes the label values in batches, so that their cache misses overlap. The series with
     /// one value mostly have consecutive ordinals, in which case its postings need not be read.
-    fn values_with_series(
+    fn label_values_with_last_series(
         &self,
         name: u32,
         within: Option<&RoaringBitmap>,
@@ -441,24 +453,26 @@ impl IndexView for MemIndex {
 
             for (pair, last) in candidates.drain(..) {
                 let series = match within {
-                    Some(set) if last < pair.tail_run_start => pair.postings.as_view().last_in_set(set),
+                    Some(set) if last < pair.tail_run_start => {
+                        pair.postings.as_postings_view().last_series_ordinal_in_intersection(set)
+                    }
                     _ => Some(last),
                 };
-                found.add_term(&values[pair.value], series);
+                found.add_label_name_or_value(&values[pair.value], series);
             }
         }
         Ok(found)
     }
 
-    fn name_text(&self, name: u32) -> Result<&str, IndexError> {
+    fn label_name_text(&self, name: u32) -> Result<&str, IndexError> {
         Ok(&self.names[name as usize].text)
     }
 
-    fn value_text(&self, _name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
-        Ok(Cow::Borrowed(self.name_and_value(&self.pairs[value]).1))
+    fn label_value_text(&self, _name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
+        Ok(Cow::Borrowed(self.label_name_and_value(&self.pairs[value]).1))
     }
 
-    fn visit_pairs(
+    fn visit_series_label_pairs(
         &self,
         within: &RoaringBitmap,
         visit: &mut query::PairsVisitor<'_>,
@@ -467,7 +481,7 @@ impl IndexView for MemIndex {
         let mut pairs = Vec::new();
         for ordinal in within {
             pairs.clear();
-            pairs.extend(self.forward.pair_numbers(ordinal).map(|n| (self.pairs[n].name, n)));
+            pairs.extend(self.forward.label_pair_numbers(ordinal).map(|n| (self.pairs[n].name, n)));
             if (!pairs.is_empty() || self.all_series.contains(ordinal)) && !visit(ordinal, &pairs)? {
                 break;
             }
@@ -485,17 +499,21 @@ impl SeriesIndex for MemIndex {
         query::select_series(self, matchers)
     }
 
-    fn find_terms_with_series(
+    fn find_label_names_or_values(
         &self,
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError> {
-        query::find_terms_with_series(self, terms, within, is_wanted)
+        query::find_label_terms_with_example_series(self, terms, within, is_wanted)
     }
 
-    fn series_with_term(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
-        query::series_with_term(self, terms, term)
+    fn series_with_label_name_or_value(
+        &self,
+        terms: Terms<'_>,
+        term: &str,
+    ) -> Result<RoaringBitmap, IndexError> {
+        query::series_with_label_name_or_value(self, terms, term)
     }
 
     fn label_digest(&self) -> Result<model::digest::Digest, IndexError> {

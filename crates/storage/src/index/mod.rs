@@ -76,7 +76,7 @@ pub trait SeriesIndex {
     /// Returns the label names or values that pass `is_wanted` and occur in a series (one of
     /// `within`, if set). Each comes with an example series that has it, preferably one with a high
     /// ordinal.
-    fn find_terms_with_series(
+    fn find_label_names_or_values(
         &self,
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
@@ -84,7 +84,11 @@ pub trait SeriesIndex {
     ) -> Result<TermsWithSeries, IndexError>;
 
     /// Returns the series that have the label name or value `term`.
-    fn series_with_term(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError>;
+    fn series_with_label_name_or_value(
+        &self,
+        terms: Terms<'_>,
+        term: &str,
+    ) -> Result<RoaringBitmap, IndexError>;
 
     /// Returns a digest of the label names and values of all series.
     fn label_digest(&self) -> Result<model::digest::Digest, IndexError>;
@@ -123,7 +127,7 @@ pub struct TermsWithSeries {
 impl TermsWithSeries {
     /// Adds the label name or value `term` with its example `series`. Does nothing if `series` is
     /// `None`.
-    fn add_term(&mut self, term: &str, series: Option<u32>) {
+    fn add_label_name_or_value(&mut self, term: &str, series: Option<u32>) {
         if let Some(series) = series {
             self.terms.push(term);
             self.series.push(series);

@@ -46,7 +46,7 @@ impl Postings {
         }
     }
 
-    pub(super) fn insert_run(&mut self, run: RangeInclusive<u32>) {
+    pub(super) fn insert_consecutive_series_ordinals(&mut self, run: RangeInclusive<u32>) {
         for ordinal in run.clone() {
             if let Self::Many(many) = self
                 && run.end() - ordinal >= 4
@@ -82,8 +82,8 @@ impl Postings {
     }
 
     /// Returns the number of series in the postings that are not in `excluded`.
-    pub(super) fn len_excluding(&self, excluded: &RoaringBitmap) -> u64 {
-        let ids = self.as_view();
+    pub(super) fn count_series_excluding(&self, excluded: &RoaringBitmap) -> u64 {
+        let ids = self.as_postings_view();
         if excluded.is_empty() {
             return ids.len();
         }
@@ -100,7 +100,7 @@ impl Postings {
         }
     }
 
-    pub(super) fn as_view(&self) -> PostingsView<'_> {
+    pub(super) fn as_postings_view(&self) -> PostingsView<'_> {
         match self {
             Self::None => PostingsView::Few(Cow::Borrowed(&[])),
             Self::One(one) => PostingsView::Few(Cow::Borrowed(std::slice::from_ref(one))),
@@ -176,9 +176,9 @@ impl PostingsView<'_> {
     }
 
     /// Returns the highest series ordinal that is both in the postings and in `set`.
-    pub(super) fn last_in_set(&self, set: &RoaringBitmap) -> Option<u32> {
-        // Postings mostly hold consecutive ordinals. Then the last ordinal of `set` within their
-        // range is already the result.
+    pub(super) fn last_series_ordinal_in_intersection(&self, set: &RoaringBitmap) -> Option<u32> {
+        // Postings mostly hold consecutive series ordinals. In that case the result is simply the
+        // last ordinal of `set` within the range of the postings.
         let last = set.range(self.ordinal_range()?).next_back()?;
         match self {
             Self::Few(few) => few.iter().rev().copied().find(|id| *id <= last && set.contains(*id)),
@@ -187,7 +187,7 @@ impl PostingsView<'_> {
         }
     }
 
-    pub(super) fn subtract_from(&self, set: &mut RoaringBitmap) {
+    pub(super) fn subtract_from_bitmap(&self, set: &mut RoaringBitmap) {
         match self {
             Self::Few(few) => few.iter().for_each(|id| {
                 set.remove(*id);
@@ -230,7 +230,7 @@ impl<'w> PostingsUnion<'w> {
         }
     }
 
-    pub(super) fn finish(mut self) -> RoaringBitmap {
+    pub(super) fn into_union_bitmap(mut self) -> RoaringBitmap {
         self.few.sort_unstable();
         self.many |= collect_bitmap(self.few.iter().copied());
         if let Some(set) = self.within {
@@ -268,10 +268,10 @@ mod tests {
         fn fast_paths_match_plain_intersection(postings in arbitrary_bitmap(), within in arbitrary_bitmap()) {
             let both = &postings & &within;
             for ids in [PostingsView::Few(postings.iter().collect()), PostingsView::Many(Cow::Borrowed(&postings))] {
-                prop_assert_eq!(ids.last_in_set(&within), both.max());
+                prop_assert_eq!(ids.last_series_ordinal_in_intersection(&within), both.max());
                 let mut union = PostingsUnion::new(Some(&within));
                 union.add_postings(&ids);
-                prop_assert!(union.finish().iter().eq(&both));
+                prop_assert!(union.into_union_bitmap().iter().eq(&both));
             }
         }
     }

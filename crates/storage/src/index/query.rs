@@ -19,8 +19,8 @@ use super::{IndexError, TermsWithSeries};
 pub(super) type ValueVisitor<'a, 'i> =
     dyn FnMut(&str, &dyn Fn() -> Result<PostingsView<'i>, IndexError>) -> Result<bool, IndexError> + 'a;
 
-/// A callback that receives a series and the numbers of its names and values, ordered by name.
-/// Returns whether to continue.
+/// A callback that receives a series' ordinal and the numbers of its label names and values,
+/// ordered by name. Returns whether to continue.
 pub(super) type PairsVisitor<'a> = dyn FnMut(u32, &[(u32, u32)]) -> Result<bool, IndexError> + 'a;
 
 /// The low-level index access that the queries in this module need. Names and values are identified
@@ -29,18 +29,18 @@ pub(super) trait IndexView {
     /// The cost of reading the label pairs of one series, relative to testing one label value and
     /// adding its postings to a union.
     const PAIRS_COST: u64;
-    /// Returns the ordinals of all series.
-    fn all_ordinals(&self) -> &RoaringBitmap;
+    /// Returns the ordinals (index-specific numbers) of all series in the label index.
+    fn all_series_ordinals(&self) -> &RoaringBitmap;
     /// Returns the number of a label name, if any series has it.
-    fn find_name(&self, name: &str) -> Result<Option<u32>, IndexError>;
+    fn find_label_name_number(&self, name: &str) -> Result<Option<u32>, IndexError>;
     /// Visits all label names in ascending order.
-    fn visit_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError>;
+    fn visit_label_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError>;
     /// Returns the number of values of a label name.
-    fn value_count(&self, name: u32) -> Result<usize, IndexError>;
+    fn label_value_count(&self, name: u32) -> Result<usize, IndexError>;
     /// Returns the series that have this label pair.
     fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError>;
     /// Visits the values of label `name` that start with `prefix`, in mostly ascending order.
-    fn visit_values<'s>(
+    fn visit_label_values<'s>(
         &'s self,
         name: u32,
         prefix: &str,
@@ -48,27 +48,31 @@ pub(super) trait IndexView {
     ) -> Result<(), IndexError>;
     /// Returns the values of label `name` that pass `is_wanted`, each with the highest series
     /// ordinal that has it (among those `within`, if set).
-    fn values_with_series(
+    fn label_values_with_last_series(
         &self,
         name: u32,
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError> {
         let mut found = TermsWithSeries::default();
-        self.visit_values(name, "", &mut |value, ids| {
+        self.visit_label_values(name, "", &mut |value, ids| {
             if is_wanted(value) {
-                found.add_term(value, last_series_within(&ids()?, within));
+                found.add_label_name_or_value(value, last_series_ordinal_in_set(&ids()?, within));
             }
             Ok(true)
         })?;
         Ok(found)
     }
-    /// Returns the label name for a name number from [`Self::visit_pairs`].
-    fn name_text(&self, name: u32) -> Result<&str, IndexError>;
-    /// Returns the label value for a value number from [`Self::visit_pairs`].
-    fn value_text(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError>;
+    /// Returns the label name for a name number from [`Self::visit_series_label_pairs`].
+    fn label_name_text(&self, name: u32) -> Result<&str, IndexError>;
+    /// Returns the label value for a value number from [`Self::visit_series_label_pairs`].
+    fn label_value_text(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError>;
     /// Visits the label pairs of each existing series in `within`, in ascending order of ordinals.
-    fn visit_pairs(&self, within: &RoaringBitmap, visit: &mut PairsVisitor<'_>) -> Result<(), IndexError>;
+    fn visit_series_label_pairs(
+        &self,
+        within: &RoaringBitmap,
+        visit: &mut PairsVisitor<'_>,
+    ) -> Result<(), IndexError>;
 }
 
 /// The label values that a matcher's string or regular expression can match, ignoring any negation.
@@ -83,11 +87,11 @@ enum ValueBound<'m> {
     Anything,
 }
 
-fn matcher_value_bound(matcher: &Matcher) -> ValueBound<'_> {
+fn matchable_label_values(matcher: &Matcher) -> ValueBound<'_> {
     match matcher.regex() {
         None => ValueBound::One,
-        Some(regex) if regex.matches_all() => ValueBound::Anything,
-        Some(regex) => match regex.set_matches() {
+        Some(regex) if regex.matches_any_string() => ValueBound::Anything,
+        Some(regex) => match regex.matching_literal_set() {
             Some(set) => ValueBound::Set(set),
             None => ValueBound::Prefix(regex.literal_prefix()),
         },
@@ -104,7 +108,7 @@ pub(super) fn select_series<V: IndexView>(
     let mut matching_empty: Vec<(&Matcher, u32)> = Vec::new();
     for matcher in matchers {
         let matches_empty = matcher.matches_empty();
-        let Some(name) = view.find_name(matcher.name())? else {
+        let Some(name) = view.find_label_name_number(matcher.name())? else {
             if matches_empty {
                 continue;
             }
@@ -112,7 +116,7 @@ pub(super) fn select_series<V: IndexView>(
         };
         if matches_empty {
             matching_empty.push((matcher, name));
-        } else if matcher.op() == MatchOp::Equal {
+        } else if matcher.match_op() == MatchOp::Equal {
             let Some(ids) = view.find_postings(name, matcher.value())? else {
                 return Ok(RoaringBitmap::new());
             };
@@ -140,26 +144,26 @@ pub(super) fn select_series<V: IndexView>(
             Some(set) if is_filtering_series_cheaper(view, &set, matcher, name)? => {
                 filter_by_matcher(view, &set, matcher, name)?
             }
-            Some(set) => select_by_value(view, matcher, name, true, Some(&set))?,
-            None => select_by_value(view, matcher, name, true, None)?,
+            Some(set) => select_series_by_label_value(view, matcher, name, true, Some(&set))?,
+            None => select_series_by_label_value(view, matcher, name, true, None)?,
         });
     }
 
-    let mut result = result.unwrap_or_else(|| view.all_ordinals().clone());
+    let mut result = result.unwrap_or_else(|| view.all_series_ordinals().clone());
     for (matcher, name) in matching_empty {
         if result.is_empty() {
             break;
         }
-        if matcher.op() == MatchOp::NotEqual {
+        if matcher.match_op() == MatchOp::NotEqual {
             if let Some(ids) = view.find_postings(name, matcher.value())? {
-                ids.subtract_from(&mut result);
+                ids.subtract_from_bitmap(&mut result);
             }
-        } else if matches!(matcher_value_bound(matcher), ValueBound::Anything) {
+        } else if matches!(matchable_label_values(matcher), ValueBound::Anything) {
             // `=~".*"` excludes no series.
         } else if is_filtering_series_cheaper(view, &result, matcher, name)? {
             result = filter_by_matcher(view, &result, matcher, name)?;
         } else {
-            result -= select_by_value(view, matcher, name, false, Some(&result))?;
+            result -= select_series_by_label_value(view, matcher, name, false, Some(&result))?;
         }
     }
     Ok(result)
@@ -172,15 +176,15 @@ fn is_filtering_series_cheaper<V: IndexView>(
     name: u32,
 ) -> Result<bool, IndexError> {
     let cost = set.len() * V::PAIRS_COST;
-    let n_values = view.value_count(name)? as u64;
-    let values = match matcher_value_bound(matcher) {
+    let n_values = view.label_value_count(name)? as u64;
+    let values = match matchable_label_values(matcher) {
         ValueBound::One => 1,
         ValueBound::Set(values) => values.len() as u64,
         // Counting the values with the prefix may compare it with all unsorted values, which is not
         // worth it for a handful of series.
         ValueBound::Prefix(prefix) if !prefix.is_empty() && (cost..cost * 32).contains(&n_values) => {
             let mut count = 0;
-            view.visit_values(name, prefix, &mut |_, _| {
+            view.visit_label_values(name, prefix, &mut |_, _| {
                 count += 1;
                 Ok(count <= cost)
             })?;
@@ -202,13 +206,13 @@ fn filter_by_matcher<V: IndexView>(
     let matches_empty = matcher.matches_empty();
     let mut result = Vec::new();
 
-    view.visit_pairs(set, &mut |ordinal, pairs| {
+    view.visit_series_label_pairs(set, &mut |ordinal, pairs| {
         let is_match = match pairs.iter().find(|(n, _)| *n == name) {
             None => matches_empty,
             Some((_, value)) => match match_cache.get(value) {
                 Some(is_match) => *is_match,
                 None => {
-                    let is_match = matcher.matches(&view.value_text(name, *value)?);
+                    let is_match = matcher.matches(&view.label_value_text(name, *value)?);
                     match_cache.insert(*value, is_match);
                     is_match
                 }
@@ -222,9 +226,9 @@ fn filter_by_matcher<V: IndexView>(
     Ok(collect_bitmap(result.iter().copied()))
 }
 
-/// Returns the series (among those `within`, if set) that have a value for which the matcher's
-/// result is `should_match`.
-fn select_by_value<V: IndexView>(
+/// Returns the series (among those `within`, if set) that have a value of the label `name` that the
+/// matcher accepts, or one that it rejects if `should_match` is false.
+fn select_series_by_label_value<V: IndexView>(
     view: &V,
     matcher: &Matcher,
     name: u32,
@@ -232,96 +236,99 @@ fn select_by_value<V: IndexView>(
     within: Option<&RoaringBitmap>,
 ) -> Result<RoaringBitmap, IndexError> {
     let mut union = PostingsUnion::new(within);
-    let negated = matches!(matcher.op(), MatchOp::NotEqual | MatchOp::NotRegex);
-    // True if the wanted values are those that the expression itself matches, ignoring negation.
+    let negated = matches!(matcher.match_op(), MatchOp::NotEqual | MatchOp::NotRegex);
+    // True if the wanted label values are those that the matcher's string or regular expression
+    // matches, ignoring negation.
     let wants_expression_matches = negated != should_match;
 
-    let (prefix, accepts_all) = match matcher_value_bound(matcher) {
+    let (prefix, accepts_all) = match matchable_label_values(matcher) {
         ValueBound::Set(values) if wants_expression_matches => {
             for value in values {
                 if let Some(ids) = view.find_postings(name, value)? {
                     union.add_postings(&ids);
                 }
             }
-            return Ok(union.finish());
+            return Ok(union.into_union_bitmap());
         }
         ValueBound::Prefix(prefix) if wants_expression_matches => (prefix, false),
         ValueBound::Anything if wants_expression_matches => ("", true),
         ValueBound::One | ValueBound::Set(_) | ValueBound::Prefix(_) | ValueBound::Anything => ("", false),
     };
 
-    view.visit_values(name, prefix, &mut |value, ids| {
+    view.visit_label_values(name, prefix, &mut |value, ids| {
         if accepts_all || matcher.matches(value) == should_match {
             union.add_postings(&ids()?);
         }
         Ok(true)
     })?;
-    Ok(union.finish())
+    Ok(union.into_union_bitmap())
 }
 
 /// Returns the label names or values that pass `is_wanted`, each with a series that has it.
-/// Implements [`super::SeriesIndex::find_terms_with_series`].
-pub(super) fn find_terms_with_series<V: IndexView>(
+/// Implements [`super::SeriesIndex::find_label_names_or_values`].
+pub(super) fn find_label_terms_with_example_series<V: IndexView>(
     view: &V,
     terms: Terms<'_>,
     within: Option<&RoaringBitmap>,
     is_wanted: &dyn Fn(&str) -> bool,
 ) -> Result<TermsWithSeries, IndexError> {
-    let Terms::ValuesOf(name) = terms else { return names_with_series(view, within, is_wanted) };
-    let Some(name) = view.find_name(name)? else { return Ok(TermsWithSeries::default()) };
-    let n_values = view.value_count(name)? as u64;
+    let Terms::ValuesOf(name) = terms else {
+        return label_names_with_example_series(view, within, is_wanted);
+    };
+    let Some(name) = view.find_label_name_number(name)? else { return Ok(TermsWithSeries::default()) };
+    let n_values = view.label_value_count(name)? as u64;
     let Some(small_set) = within.filter(|set| set.len() * V::PAIRS_COST < n_values) else {
-        return view.values_with_series(name, within, is_wanted);
+        return view.label_values_with_last_series(name, within, is_wanted);
     };
 
     let mut found = TermsWithSeries::default();
-    for (value, series) in
-        last_series_by_key(view, small_set, |(pair_name, value)| (*pair_name == name).then_some(*value))?
-    {
-        let value = view.value_text(name, value)?;
-        found.add_term(&value, is_wanted(&value).then_some(series));
+    for (value, series) in last_series_ordinal_by_label(view, small_set, |(pair_name, value)| {
+        (*pair_name == name).then_some(*value)
+    })? {
+        let value = view.label_value_text(name, value)?;
+        found.add_label_name_or_value(&value, is_wanted(&value).then_some(series));
     }
     Ok(found)
 }
 
 /// Returns the label names that pass `is_wanted`, each with a series that has it (among those
 /// `within`, if set).
-fn names_with_series<V: IndexView>(
+fn label_names_with_example_series<V: IndexView>(
     view: &V,
     within: Option<&RoaringBitmap>,
     is_wanted: &dyn Fn(&str) -> bool,
 ) -> Result<TermsWithSeries, IndexError> {
     let small_set = within.filter(|set| set.len() <= 1024);
     let last_by_name =
-        small_set.map(|set| last_series_by_key(view, set, |(name, _)| Some(*name))).transpose()?;
+        small_set.map(|set| last_series_ordinal_by_label(view, set, |(name, _)| Some(*name))).transpose()?;
 
     let mut found = TermsWithSeries::default();
-    for (number, name) in sorted_names(view)?.into_iter().filter(|(_, name)| is_wanted(name)) {
+    for (number, name) in sorted_label_names(view)?.into_iter().filter(|(_, name)| is_wanted(name)) {
         let mut series = last_by_name.as_ref().and_then(|last_by_name| last_by_name.get(&number).copied());
         if last_by_name.is_none() {
-            view.visit_values(number, "", &mut |_, ids| {
-                series = last_series_within(&ids()?, within);
+            view.visit_label_values(number, "", &mut |_, ids| {
+                series = last_series_ordinal_in_set(&ids()?, within);
                 Ok(series.is_none())
             })?;
         }
-        found.add_term(&name, series);
+        found.add_label_name_or_value(&name, series);
     }
     Ok(found)
 }
 
-fn last_series_within(ids: &PostingsView<'_>, within: Option<&RoaringBitmap>) -> Option<u32> {
-    within.map_or_else(|| ids.last(), |set| ids.last_in_set(set))
+fn last_series_ordinal_in_set(ids: &PostingsView<'_>, within: Option<&RoaringBitmap>) -> Option<u32> {
+    within.map_or_else(|| ids.last(), |set| ids.last_series_ordinal_in_intersection(set))
 }
 
 /// Reads the label pairs of each series in `small_set`, and returns the highest series ordinal for
 /// each key that `key_of` derives from a pair.
-fn last_series_by_key<V: IndexView>(
+fn last_series_ordinal_by_label<V: IndexView>(
     view: &V,
     small_set: &RoaringBitmap,
     key_of: impl Fn(&(u32, u32)) -> Option<u32>,
 ) -> Result<HashMap<u32, u32>, IndexError> {
     let mut last = HashMap::new();
-    view.visit_pairs(small_set, &mut |ordinal, pairs| {
+    view.visit_series_label_pairs(small_set, &mut |ordinal, pairs| {
         last.extend(pairs.iter().filter_map(&key_of).map(|number| (number, ordinal)));
         Ok(true)
     })?;
@@ -329,8 +336,8 @@ fn last_series_by_key<V: IndexView>(
 }
 
 /// Returns the series that have the label name or value `term`. Implements
-/// [`super::SeriesIndex::series_with_term`].
-pub(super) fn series_with_term<V: IndexView>(
+/// [`super::SeriesIndex::series_with_label_name_or_value`].
+pub(super) fn series_with_label_name_or_value<V: IndexView>(
     view: &V,
     terms: Terms<'_>,
     term: &str,
@@ -339,23 +346,23 @@ pub(super) fn series_with_term<V: IndexView>(
         Terms::Names => (term, None),
         Terms::ValuesOf(name) => (name, Some(term)),
     };
-    let Some(name) = view.find_name(name)? else { return Ok(RoaringBitmap::new()) };
+    let Some(name) = view.find_label_name_number(name)? else { return Ok(RoaringBitmap::new()) };
     if let Some(value) = value {
         return Ok(view.find_postings(name, value)?.map(PostingsView::into_bitmap).unwrap_or_default());
     }
 
     let mut union = PostingsUnion::new(None);
-    view.visit_values(name, "", &mut |_, ids| {
+    view.visit_label_values(name, "", &mut |_, ids| {
         union.add_postings(&ids()?);
         Ok(true)
     })?;
-    Ok(union.finish())
+    Ok(union.into_union_bitmap())
 }
 
 /// Returns all label names with their numbers, in ascending order.
-fn sorted_names<V: IndexView>(view: &V) -> Result<Vec<(u32, String)>, IndexError> {
+fn sorted_label_names<V: IndexView>(view: &V) -> Result<Vec<(u32, String)>, IndexError> {
     let mut names = Vec::new();
-    view.visit_names(&mut |number, name| names.push((number, name.to_owned())))?;
+    view.visit_label_names(&mut |number, name| names.push((number, name.to_owned())))?;
     Ok(names)
 }
 
@@ -363,12 +370,12 @@ fn sorted_names<V: IndexView>(view: &V) -> Result<Vec<(u32, String)>, IndexError
 /// the digest's limit.
 pub(super) fn label_digest<V: IndexView>(view: &V) -> Result<Digest, IndexError> {
     let mut digest = Digest::default();
-    for (number, name) in sorted_names(view)? {
-        let is_within_limit = view.value_count(number)? <= Digest::max_values(&name);
+    for (number, name) in sorted_label_names(view)? {
+        let is_within_limit = view.label_value_count(number)? <= Digest::max_listed_label_values(&name);
         let values = is_within_limit
-            .then(|| find_terms_with_series(view, Terms::ValuesOf(&name), None, &|_| true))
+            .then(|| find_label_terms_with_example_series(view, Terms::ValuesOf(&name), None, &|_| true))
             .transpose()?;
-        digest.add_values(name, values.map(|values| values.terms.iter().map(str::to_owned).collect()));
+        digest.add_label_values(name, values.map(|values| values.terms.iter().map(str::to_owned).collect()));
     }
     Ok(digest)
 }

@@ -40,11 +40,11 @@ pub(super) const SINGLE: u64 = 1;
 pub(super) const LIST: u64 = 2;
 
 /// Serializes `index` as a sealed index and appends it to `out`.
-pub(super) fn seal_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), IndexError> {
+pub(super) fn serialize_immutable_label_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), IndexError> {
     let start = out.len();
     let mut block = vec![0; HEADER_LEN];
 
-    let mut names: Vec<_> = index.names_in_use().collect();
+    let mut names: Vec<_> = index.label_names_in_use().collect();
     names.sort_unstable_by(|a, b| a.1.text.cmp(&b.1.text));
     let directory = block.len();
     block.resize(directory + NAME_LEN * names.len(), 0);
@@ -52,10 +52,10 @@ pub(super) fn seal_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), Inde
     // `name_numbers` and `value_numbers` map the in-memory numbers of label names and pairs to
     // their numbers in the sealed index.
     let mut name_numbers: HashMap<u32, u32> = HashMap::new();
-    let mut value_numbers: HashMap<u32, u32> = HashMap::with_capacity(index.n_label_pairs());
+    let mut value_numbers: HashMap<u32, u32> = HashMap::with_capacity(index.label_pair_count());
 
     for (name_index, (number, name)) in names.iter().enumerate() {
-        name_numbers.insert(*number, checked_u32(name_index)?);
+        name_numbers.insert(*number, try_convert_to_u32(name_index)?);
         let text_offset = block.len();
         block.extend_from_slice(name.text.as_bytes());
 
@@ -64,29 +64,30 @@ pub(super) fn seal_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), Inde
         block.resize(groups + GROUP_ENTRY_LEN * values.len().div_ceil(VALUES_PER_GROUP), 0);
         for (group, group_values) in values.chunks(VALUES_PER_GROUP).enumerate() {
             let entry = groups + GROUP_ENTRY_LEN * group;
-            let values_offset = checked_u32(block.len())?;
+            let values_offset = try_convert_to_u32(block.len())?;
             write_u32_at(&mut block, entry, values_offset);
-            write_u32_at(&mut block, entry + 4, checked_u32(postings.len())?);
+            write_u32_at(&mut block, entry + 4, try_convert_to_u32(postings.len())?);
 
             let mut previous: &[u8] = &[];
             for (index_in_group, value) in group_values.iter().enumerate() {
-                value_numbers.insert(value.pair, checked_u32(group * VALUES_PER_GROUP + index_in_group)?);
-                let pair = index.pair_at(value.pair);
+                value_numbers
+                    .insert(value.pair, try_convert_to_u32(group * VALUES_PER_GROUP + index_in_group)?);
+                let pair = index.label_pair_by_number(value.pair);
                 let value = name.values[*value].as_bytes();
                 let shared = previous.iter().zip(value).take_while(|(a, b)| a == b).count();
                 varint::push(&mut block, shared as u64);
                 varint::push(&mut block, (value.len() - shared) as u64);
                 block.extend_from_slice(&value[shared..]);
-                write_postings(pair.postings.as_view(), &mut block, &mut postings)?;
+                write_postings(pair.postings.as_postings_view(), &mut block, &mut postings)?;
                 previous = value;
             }
         }
 
         let entry = directory + NAME_LEN * name_index;
-        write_u32_at(&mut block, entry, checked_u32(text_offset)?);
-        write_u32_at(&mut block, entry + 4, checked_u32(name.text.len())?);
-        write_u32_at(&mut block, entry + 8, checked_u32(values.len())?);
-        write_u32_at(&mut block, entry + 12, checked_u32(groups)?);
+        write_u32_at(&mut block, entry, try_convert_to_u32(text_offset)?);
+        write_u32_at(&mut block, entry + 4, try_convert_to_u32(name.text.len())?);
+        write_u32_at(&mut block, entry + 8, try_convert_to_u32(values.len())?);
+        write_u32_at(&mut block, entry + 12, try_convert_to_u32(groups)?);
     }
 
     let mut shapes: HashMap<Vec<u32>, u32> = HashMap::new();
@@ -94,20 +95,20 @@ pub(super) fn seal_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), Inde
     let forward = encode_forward_index(index, &name_numbers, &value_numbers, &mut shapes, &mut shape_bytes)?;
     let all_series = index.series_bitmap();
     let mut header = vec![
-        checked_u32(names.len())?,
-        checked_u32(checked_usize(all_series.len())?)?,
-        checked_u32(shapes.len())?,
+        try_convert_to_u32(names.len())?,
+        try_convert_to_u32(try_convert_to_usize(all_series.len())?)?,
+        try_convert_to_u32(shapes.len())?,
     ];
     let mut all_bytes = Vec::with_capacity(all_series.serialized_size());
     serialize_bitmap(all_series.clone(), &mut all_bytes)?;
 
     for section in [&shape_bytes, &postings, &forward, &all_bytes] {
-        header.push(checked_u32(block.len())?);
+        header.push(try_convert_to_u32(block.len())?);
         block.extend_from_slice(section);
     }
 
     block[0] = VERSION;
-    let len = checked_u32(block.len())?;
+    let len = try_convert_to_u32(block.len())?;
     write_u32_at(&mut block, 8, len);
     for (i, number) in header.into_iter().enumerate() {
         write_u32_at(&mut block, 12 + 4 * i, number);
@@ -160,7 +161,7 @@ fn encode_forward_index(
 ) -> Result<Vec<u8>, IndexError> {
     let missing = IndexError::Format("pair of a series");
     let all_series = index.series_bitmap();
-    let groups = checked_usize(all_series.len())?.div_ceil(SERIES_PER_GROUP);
+    let groups = try_convert_to_usize(all_series.len())?.div_ceil(SERIES_PER_GROUP);
     let mut out = vec![0; 4 * groups];
     let mut shape = Vec::new();
     let mut values = Vec::new();
@@ -169,7 +170,7 @@ fn encode_forward_index(
 
     for (row, ordinal) in all_series.iter().enumerate() {
         if row % SERIES_PER_GROUP == 0 {
-            let offset = checked_u32(out.len())?;
+            let offset = try_convert_to_u32(out.len())?;
             write_u32_at(&mut out, 4 * (row / SERIES_PER_GROUP), offset);
             previous_shape = u32::MAX;
         }
@@ -177,7 +178,7 @@ fn encode_forward_index(
         shape.clear();
         values.clear();
         for number in index.series_pairs(ordinal) {
-            let name = index.pair_at(number).name;
+            let name = index.label_pair_by_number(number).name;
             shape.push(*name_numbers.get(&name).ok_or(missing.clone())?);
             values.push(*value_numbers.get(&number).ok_or(missing.clone())?);
         }
@@ -185,7 +186,7 @@ fn encode_forward_index(
         let number = match shapes.get(&shape) {
             Some(number) => *number,
             None => {
-                let number = checked_u32(shapes.len())?;
+                let number = try_convert_to_u32(shapes.len())?;
                 varint::push(shape_bytes, shape.len() as u64);
                 shape.iter().for_each(|name| varint::push(shape_bytes, u64::from(*name)));
                 shapes.insert(shape.clone(), number);
@@ -218,11 +219,11 @@ fn serialize_bitmap(mut bitmap: RoaringBitmap, out: &mut Vec<u8>) -> Result<(), 
     bitmap.serialize_into(out).map_err(|_| IndexError::TooLarge)
 }
 
-fn checked_u32(number: usize) -> Result<u32, IndexError> {
+fn try_convert_to_u32(number: usize) -> Result<u32, IndexError> {
     u32::try_from(number).map_err(|_| IndexError::TooLarge)
 }
 
-fn checked_usize(number: u64) -> Result<usize, IndexError> {
+fn try_convert_to_usize(number: u64) -> Result<usize, IndexError> {
     usize::try_from(number).map_err(|_| IndexError::TooLarge)
 }
 

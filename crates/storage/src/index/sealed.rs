@@ -105,7 +105,7 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         self.bytes.as_ref()
     }
 
-    fn name_entry(&self, number: usize) -> Result<NameEntry<'_>, IndexError> {
+    fn read_label_name_entry(&self, number: usize) -> Result<NameEntry<'_>, IndexError> {
         if number >= self.n_names {
             return Err(IndexError::Format("name number"));
         }
@@ -118,7 +118,11 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
 
     /// Returns a reader positioned at the first label value in group number `group` of label
     /// `name`.
-    fn open_value_group(&self, name: NameEntry<'_>, group: usize) -> Result<GroupReader<'_>, IndexError> {
+    fn open_label_value_group(
+        &self,
+        name: NameEntry<'_>,
+        group: usize,
+    ) -> Result<GroupReader<'_>, IndexError> {
         let entry = name.groups_offset + GROUP_ENTRY_LEN * group;
         let offset = read_u32_at(self.serialized_bytes(), entry)? as usize;
         let postings_offset =
@@ -134,13 +138,13 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
 
     /// Returns the group of label values that would contain `value`. All values at or after `value`
     /// are in this group or later ones.
-    fn find_value_group(&self, name: NameEntry<'_>, value: &str) -> Result<usize, IndexError> {
+    fn find_label_value_group(&self, name: NameEntry<'_>, value: &str) -> Result<usize, IndexError> {
         let mut low = 0;
         let mut high = name.n_values.div_ceil(VALUES_PER_GROUP);
         while high - low > 1 {
             let middle = low.midpoint(high);
-            let mut values = self.open_value_group(name, middle)?;
-            values.next_value()?;
+            let mut values = self.open_label_value_group(name, middle)?;
+            values.next_label_value()?;
             if values.text.as_slice() <= value.as_bytes() {
                 low = middle;
             } else {
@@ -191,7 +195,7 @@ struct GroupReader<'a> {
 impl GroupReader<'_> {
     /// Advances to the next value, stores it in `text` and returns the location of its postings.
     /// Returns `None` at the end.
-    fn next_value(&mut self) -> Result<Option<PostingsLocation>, IndexError> {
+    fn next_label_value(&mut self) -> Result<Option<PostingsLocation>, IndexError> {
         if self.remaining == 0 {
             return Ok(None);
         }
@@ -223,7 +227,7 @@ impl GroupReader<'_> {
         Ok(Some(location))
     }
 
-    fn current_value(&self) -> Result<&str, IndexError> {
+    fn current_label_value(&self) -> Result<&str, IndexError> {
         std::str::from_utf8(&self.text).map_err(|_| IndexError::Format("label value"))
     }
 }
@@ -231,16 +235,16 @@ impl GroupReader<'_> {
 impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
     const PAIRS_COST: u64 = 4;
 
-    fn all_ordinals(&self) -> &RoaringBitmap {
+    fn all_series_ordinals(&self) -> &RoaringBitmap {
         &self.all_series
     }
 
-    fn find_name(&self, name: &str) -> Result<Option<u32>, IndexError> {
+    fn find_label_name_number(&self, name: &str) -> Result<Option<u32>, IndexError> {
         let mut low = 0;
         let mut high = self.n_names;
         while low < high {
             let middle = low.midpoint(high);
-            match self.name_entry(middle)?.text.cmp(name) {
+            match self.read_label_name_entry(middle)?.text.cmp(name) {
                 std::cmp::Ordering::Less => low = middle + 1,
                 std::cmp::Ordering::Greater => high = middle,
                 std::cmp::Ordering::Equal => return Ok(u32::try_from(middle).ok()),
@@ -249,21 +253,21 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
         Ok(None)
     }
 
-    fn visit_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
+    fn visit_label_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
         for number in (0..).take(self.n_names) {
-            visit(number, self.name_entry(number as usize)?.text);
+            visit(number, self.read_label_name_entry(number as usize)?.text);
         }
         Ok(())
     }
 
-    fn value_count(&self, name: u32) -> Result<usize, IndexError> {
-        Ok(self.name_entry(name as usize)?.n_values)
+    fn label_value_count(&self, name: u32) -> Result<usize, IndexError> {
+        Ok(self.read_label_name_entry(name as usize)?.n_values)
     }
 
     fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError> {
-        let name = self.name_entry(name as usize)?;
-        let mut values = self.open_value_group(name, self.find_value_group(name, value)?)?;
-        while let Some(location) = values.next_value()? {
+        let name = self.read_label_name_entry(name as usize)?;
+        let mut values = self.open_label_value_group(name, self.find_label_value_group(name, value)?)?;
+        while let Some(location) = values.next_label_value()? {
             if values.text.as_slice() == value.as_bytes() {
                 return self.read_postings(location).map(Some);
             }
@@ -271,17 +275,17 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
         Ok(None)
     }
 
-    fn visit_values<'s>(
+    fn visit_label_values<'s>(
         &'s self,
         name: u32,
         prefix: &str,
         visit: &mut query::ValueVisitor<'_, 's>,
     ) -> Result<(), IndexError> {
-        let name = self.name_entry(name as usize)?;
-        for group in self.find_value_group(name, prefix)?..name.n_values.div_ceil(VALUES_PER_GROUP) {
-            let mut values = self.open_value_group(name, group)?;
-            while let Some(location) = values.next_value()? {
-                let text = values.current_value()?;
+        let name = self.read_label_name_entry(name as usize)?;
+        for group in self.find_label_value_group(name, prefix)?..name.n_values.div_ceil(VALUES_PER_GROUP) {
+            let mut values = self.open_label_value_group(name, group)?;
+            while let Some(location) = values.next_label_value()? {
+                let text = values.current_label_value()?;
                 if text.starts_with(prefix) {
                     if !visit(text, &|| self.read_postings(location))? {
                         return Ok(());
@@ -294,20 +298,21 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
         Ok(())
     }
 
-    fn name_text(&self, name: u32) -> Result<&str, IndexError> {
-        Ok(self.name_entry(name as usize)?.text)
+    fn label_name_text(&self, name: u32) -> Result<&str, IndexError> {
+        Ok(self.read_label_name_entry(name as usize)?.text)
     }
 
-    fn value_text(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
+    fn label_value_text(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
         let value = value as usize;
-        let mut values = self.open_value_group(self.name_entry(name as usize)?, value / VALUES_PER_GROUP)?;
+        let mut values = self
+            .open_label_value_group(self.read_label_name_entry(name as usize)?, value / VALUES_PER_GROUP)?;
         for _ in 0..=value % VALUES_PER_GROUP {
-            values.next_value()?.ok_or(IndexError::Format("value number"))?;
+            values.next_label_value()?.ok_or(IndexError::Format("value number"))?;
         }
         String::from_utf8(values.text).map(Cow::Owned).map_err(|_| IndexError::Format("label value"))
     }
 
-    fn visit_pairs(
+    fn visit_series_label_pairs(
         &self,
         within: &RoaringBitmap,
         visit: &mut query::PairsVisitor<'_>,
@@ -375,17 +380,21 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         query::select_series(self, matchers)
     }
 
-    fn find_terms_with_series(
+    fn find_label_names_or_values(
         &self,
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<TermsWithSeries, IndexError> {
-        query::find_terms_with_series(self, terms, within, is_wanted)
+        query::find_label_terms_with_example_series(self, terms, within, is_wanted)
     }
 
-    fn series_with_term(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
-        query::series_with_term(self, terms, term)
+    fn series_with_label_name_or_value(
+        &self,
+        terms: Terms<'_>,
+        term: &str,
+    ) -> Result<RoaringBitmap, IndexError> {
+        query::series_with_label_name_or_value(self, terms, term)
     }
 
     fn label_digest(&self) -> Result<model::digest::Digest, IndexError> {
@@ -400,21 +409,21 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
         // Adjacent series share most of their labels, so only those that differ are decoded again.
         let mut decoded: Vec<((u32, u32), String)> = Vec::new();
         let mut bytes = Vec::new();
-        self.visit_pairs(within, &mut |ordinal, pairs| {
+        self.visit_series_label_pairs(within, &mut |ordinal, pairs| {
             bytes.clear();
             decoded.truncate(pairs.len());
             for (i, pair) in pairs.iter().enumerate() {
                 if decoded.get(i).is_none_or(|(previous, _)| previous != pair) {
-                    let value = self.value_text(pair.0, pair.1)?.into_owned();
+                    let value = self.label_value_text(pair.0, pair.1)?.into_owned();
                     if i < decoded.len() {
                         decoded[i] = (*pair, value);
                     } else {
                         decoded.push((*pair, value));
                     }
                 }
-                push_label_pair(&mut bytes, self.name_entry(pair.0 as usize)?.text, &decoded[i].1);
+                push_label_pair(&mut bytes, self.read_label_name_entry(pair.0 as usize)?.text, &decoded[i].1);
             }
-            let labels = Labels::from_canonical(&bytes).map_err(|_| IndexError::Format("label set"))?;
+            let labels = Labels::from_canonical_bytes(&bytes).map_err(|_| IndexError::Format("label set"))?;
             Ok(visit(ordinal, labels))
         })
     }

@@ -14,8 +14,8 @@ use roaring::RoaringBitmap;
 
 use super::{MemIndex, SeriesIndex};
 
-/// The backlog size at which an insert waits for readers. Inserting a backlog of this size takes a
-/// few milliseconds.
+/// The number of series waiting to be indexed at which an insert waits for the index's readers.
+/// Indexing this many series takes a few milliseconds.
 const MAX_BACKLOG: usize = 4096;
 
 #[derive(Debug, Default)]
@@ -30,39 +30,43 @@ impl SharedIndex {
     /// Adds the series `ordinal`, which must be new.
     pub(crate) fn insert(&self, ordinal: u32, labels: &Labels) {
         if let Some(index) = self.index.try_write() {
-            return self.drain_backlog(index).insert(ordinal, labels);
+            return self.insert_backlog_into_index(index).insert(ordinal, labels);
         }
         let mut backlog = self.backlog.lock();
         backlog.insert(ordinal, labels.clone());
         if backlog.len() >= MAX_BACKLOG {
             drop(backlog);
-            drop(self.write());
+            drop(self.write_lock_index());
         }
     }
 
     /// Removes the series `ordinals` from the index. Blocks until current readers have finished.
     pub(crate) fn remove_all(&self, ordinals: &RoaringBitmap) {
-        self.write().remove_all(ordinals);
+        self.write_lock_index().remove_series_set(ordinals);
     }
 
     /// Read-locks the index, which then contains all series added so far. Waits for other readers
-    /// if there is a backlog.
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, MemIndex> {
-        if self.has_backlog() { RwLockWriteGuard::downgrade(self.write()) } else { self.index.read() }
+    /// if series are still waiting to be indexed.
+    pub(crate) fn read_lock_index(&self) -> RwLockReadGuard<'_, MemIndex> {
+        if self.has_unindexed_series() {
+            RwLockWriteGuard::downgrade(self.write_lock_index())
+        } else {
+            self.index.read()
+        }
     }
 
-    /// Like [`Self::read`], but checks with the query's `budget` before it blocks.
-    pub(crate) fn read_with_budget(
+    /// Like [`Self::read_lock_index`], but first checks that the query's `budget` allows blocking.
+    pub(crate) fn read_lock_index_with_query_budget(
         &self,
         budget: &QueryBudget,
     ) -> Result<RwLockReadGuard<'_, MemIndex>, Failure> {
-        if !self.has_backlog()
+        if !self.has_unindexed_series()
             && let Some(index) = self.index.try_read()
         {
             return Ok(index);
         }
-        budget.check_may_block()?;
-        Ok(self.read())
+        budget.fail_if_blocking_is_forbidden()?;
+        Ok(self.read_lock_index())
     }
 
     /// Returns the labels of series `ordinal`, which are empty if it is absent. Never waits for
@@ -87,16 +91,19 @@ impl SharedIndex {
         backlog_bytes + self.index.read_recursive().memory_bytes()
     }
 
-    fn has_backlog(&self) -> bool {
+    fn has_unindexed_series(&self) -> bool {
         !self.backlog.lock().is_empty()
     }
 
-    /// Write-locks the index and inserts the backlog. Waits for readers.
-    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, MemIndex> {
-        self.drain_backlog(self.index.write())
+    /// Write-locks the index and inserts the series that wait in the backlog. Waits for readers.
+    pub(crate) fn write_lock_index(&self) -> RwLockWriteGuard<'_, MemIndex> {
+        self.insert_backlog_into_index(self.index.write())
     }
 
-    fn drain_backlog<'i>(&self, mut index: RwLockWriteGuard<'i, MemIndex>) -> RwLockWriteGuard<'i, MemIndex> {
+    fn insert_backlog_into_index<'i>(
+        &self,
+        mut index: RwLockWriteGuard<'i, MemIndex>,
+    ) -> RwLockWriteGuard<'i, MemIndex> {
         let backlog = std::mem::take(&mut *self.backlog.lock());
         backlog.iter().for_each(|(ordinal, labels)| index.insert(*ordinal, labels));
         index
@@ -117,7 +124,7 @@ mod tests {
     fn index_with_backlog() -> SharedIndex {
         let shared = SharedIndex::default();
         shared.insert(0, &labels_for_ordinal(0));
-        let reader = shared.read();
+        let reader = shared.read_lock_index();
         shared.insert(1, &labels_for_ordinal(1));
         assert_eq!(reader.len(), 1);
         drop(reader);
@@ -133,22 +140,22 @@ mod tests {
             (shared.series_labels(1), &bytes[..]),
             (labels_for_ordinal(1), labels_for_ordinal(1).as_bytes())
         );
-        assert_eq!(shared.read().get_labels(1), Ok(Some(labels_for_ordinal(1))));
-        assert!(!shared.has_backlog());
+        assert_eq!(shared.read_lock_index().get_labels(1), Ok(Some(labels_for_ordinal(1))));
+        assert!(!shared.has_unindexed_series());
 
         let shared = index_with_backlog();
         shared.remove_all(&RoaringBitmap::from_iter([1]));
-        assert_eq!((shared.series_labels(1), shared.read().len()), (Labels::empty(), 1));
+        assert_eq!((shared.series_labels(1), shared.read_lock_index().len()), (Labels::empty(), 1));
     }
 
     #[test]
     fn inline_query_does_not_block_to_drain_the_backlog() {
         let shared = index_with_backlog();
         let budget = QueryBudget::unlimited();
-        let len = || shared.read_with_budget(&budget).map(|index| index.len()).ok();
-        assert_eq!(budget.try_inline(10, len), None);
+        let len = || shared.read_lock_index_with_query_budget(&budget).map(|index| index.len()).ok();
+        assert_eq!(budget.try_run_on_shared_thread(10, len), None);
         assert_eq!(len(), Some(2));
-        assert_eq!(budget.try_inline(10, len), Some(Some(2)));
+        assert_eq!(budget.try_run_on_shared_thread(10, len), Some(Some(2)));
     }
 
     #[test]
@@ -156,7 +163,7 @@ mod tests {
         const N_SERIES: u32 = 3 * MAX_BACKLOG as u32;
         let shared = SharedIndex::default();
         let added = AtomicU32::new(0);
-        let first_reader = shared.read();
+        let first_reader = shared.read_lock_index();
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
                 for ordinal in 0..N_SERIES {
@@ -175,9 +182,9 @@ mod tests {
             drop(first_reader);
             while !writer.is_finished() {
                 let before = added.load(Ordering::Acquire);
-                assert!(shared.read().len() >= before.into());
+                assert!(shared.read_lock_index().len() >= before.into());
             }
         });
-        assert_eq!(shared.read().len(), u64::from(N_SERIES));
+        assert_eq!(shared.read_lock_index().len(), u64::from(N_SERIES));
     }
 }

@@ -43,49 +43,54 @@ impl LabelTable {
         &self.values[label.value.clone()]
     }
 
-    /// Returns the label set of a row.
-    pub fn row_labels(&self, row: &[u32]) -> Labels {
+    /// Returns the label set that the label numbers in `row` represent.
+    pub fn labels_from_numbers(&self, row: &[u32]) -> Labels {
         let labels = row.iter().map(|number| &self.labels[*number as usize]);
         Labels::from_sorted_pairs(
             labels.map(|label| (self.names[label.name].as_str(), self.label_value(label))),
         )
     }
 
-    /// Returns a hash that identifies the label set of a row.
-    pub fn row_hash(&self, row: &[u32]) -> u64 {
+    /// Returns a hash that identifies the label set represented by the label numbers in `row`.
+    pub fn label_set_hash(&self, row: &[u32]) -> u64 {
         row.iter().fold(0, |sum, number| sum.wrapping_add(self.labels[*number as usize].hash))
     }
 
-    pub(crate) fn row_label_numbers(&self, index: usize) -> &[u32] {
+    pub(crate) fn series_label_numbers(&self, index: usize) -> &[u32] {
         &self.cells[index.checked_sub(1).map_or(0, |before| self.row_ends[before])..self.row_ends[index]]
     }
 
-    /// Adds a row for each of these head series. May be called repeatedly for one index, but only
-    /// before any sealed index is added.
-    pub(crate) fn add_head_series(
+    /// Adds the labels of these head series to the table, one row per series. May be called
+    /// repeatedly for one index, but only before any sealed (immutable) index is added.
+    pub(crate) fn add_series_from_head_index(
         &mut self,
         index: &MemIndex,
         series: &RoaringBitmap,
     ) -> Result<(), IndexError> {
-        self.add_rows(index, series)
+        self.add_series_from_index(index, series)
     }
 
-    /// Adds a row for each of the `series` of a sealed index.
-    pub(crate) fn add_sealed_series(
+    /// Adds the labels of these `series` of a sealed (immutable) index to the table, one row per
+    /// series.
+    pub(crate) fn add_series_from_sealed_index(
         &mut self,
         index: &SealedIndex<Vec<u8>>,
         series: &RoaringBitmap,
     ) -> Result<(), IndexError> {
         self.label_numbers.clear();
-        self.add_rows(index, series)
+        self.add_series_from_index(index, series)
     }
 
-    fn add_rows(&mut self, index: &impl IndexView, series: &RoaringBitmap) -> Result<(), IndexError> {
+    fn add_series_from_index(
+        &mut self,
+        index: &impl IndexView,
+        series: &RoaringBitmap,
+    ) -> Result<(), IndexError> {
         let expected_rows = self.row_ends.len() + series.len() as usize;
         // Adjacent series share most of their labels, so the label numbers of the previous series
         // are reused without a lookup.
         let mut previous = Vec::new();
-        index.visit_pairs(series, &mut |_, pairs| {
+        index.visit_series_label_pairs(series, &mut |_, pairs| {
             previous.resize(pairs.len(), (None, 0));
             for (pair, (previous_pair, number)) in pairs.iter().zip(&mut previous) {
                 if previous_pair.replace(*pair) != Some(*pair) {
@@ -106,8 +111,8 @@ impl LabelTable {
             Entry::Vacant(vacant) => vacant,
         };
 
-        let text = index.name_text(pair.0)?;
-        let value = index.value_text(pair.0, pair.1)?;
+        let text = index.label_name_text(pair.0)?;
+        let value = index.label_value_text(pair.0, pair.1)?;
         let name = *self.name_numbers.entry_ref(text).or_insert(self.names.len());
         if name == self.names.len() {
             self.names.push(text.to_owned());

@@ -21,7 +21,7 @@ fn sorted_label_names_or_values(
     terms: Terms<'_>,
     within: Option<&RoaringBitmap>,
 ) -> Vec<String> {
-    let mut sorted = Vec::from(&index.find_terms_with_series(terms, within, &|_| true).unwrap().terms);
+    let mut sorted = Vec::from(&index.find_label_names_or_values(terms, within, &|_| true).unwrap().terms);
     sorted.sort();
     sorted
 }
@@ -46,7 +46,7 @@ fn assert_index_matches_scan(index: &dyn SeriesIndex, model: &Model, matchers: &
         }
 
         for terms in [Terms::Names, Terms::ValuesOf("a")] {
-            let found = index.find_terms_with_series(terms, within, &|term| term != "v1").unwrap();
+            let found = index.find_label_names_or_values(terms, within, &|term| term != "v1").unwrap();
             assert_eq!(found.terms.len(), found.series.len());
             for (term, example_series) in found.terms.iter().zip(found.series) {
                 let has_term = |labels: &Labels| match terms {
@@ -62,7 +62,7 @@ fn assert_index_matches_scan(index: &dyn SeriesIndex, model: &Model, matchers: &
                     let expected_series =
                         model.iter().filter(|(_, labels)| has_term(labels)).map(|(ordinal, _)| *ordinal);
                     assert_eq!(
-                        index.series_with_term(terms, term).unwrap(),
+                        index.series_with_label_name_or_value(terms, term).unwrap(),
                         expected_series.collect(),
                         "{term}"
                     );
@@ -87,7 +87,7 @@ fn assert_index_matches_scan(index: &dyn SeriesIndex, model: &Model, matchers: &
 
 fn assert_mem_and_sealed_index_match_scan(index: &MemIndex, model: &Model, queries: &[Vec<Matcher>]) {
     let mut block = Vec::new();
-    index.seal_into(&mut block).unwrap();
+    index.serialize_index_into(&mut block).unwrap();
     let sealed = SealedIndex::open(&block).unwrap();
     assert_eq!(index.len(), model.len() as u64);
     assert_eq!(sealed.len(), model.len() as u64);
@@ -97,7 +97,7 @@ fn assert_mem_and_sealed_index_match_scan(index: &MemIndex, model: &Model, queri
         assert_index_matches_scan(&sealed, model, matchers);
     }
     let pairs: BTreeSet<(&str, &str)> = model.values().flat_map(|l| l.iter()).collect();
-    assert_eq!(index.n_label_pairs(), pairs.len());
+    assert_eq!(index.label_pair_count(), pairs.len());
 
     for offset in (0..block.len()).step_by(7.max(block.len() / 100)) {
         let mut corrupted = block.clone();
@@ -111,7 +111,7 @@ fn assert_mem_and_sealed_index_match_scan(index: &MemIndex, model: &Model, queri
     }
 }
 
-fn any_matcher() -> impl Strategy<Value = Matcher> {
+fn arbitrary_matcher() -> impl Strategy<Value = Matcher> {
     let name = prop::sample::select(vec!["__name__", "a", "b", "c", "nothing"]);
     let plain = prop::sample::select(vec!["", "v1", "v12", "v3", "w4", "up", "node_7"]);
     let expression = prop::sample::select(vec![
@@ -128,7 +128,7 @@ fn any_matcher() -> impl Strategy<Value = Matcher> {
     ]
 }
 
-fn any_labels() -> impl Strategy<Value = Labels> {
+fn arbitrary_labels() -> impl Strategy<Value = Labels> {
     let value = || prop_oneof![3 => (0u32..20).prop_map(|v| format!("v{v}")), 1 => (0u32..9).prop_map(|v| format!("w{v}"))];
     (0u32..12, prop::option::of(value()), prop::option::of(value()), prop::option::of(0u32..3)).prop_map(
         |(name, a, b, c)| {
@@ -145,10 +145,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
     fn indexes_match_a_linear_scan(
-        series in prop::collection::vec((any_labels(), 0u32..3), 0..300),
+        series in prop::collection::vec((arbitrary_labels(), 0u32..3), 0..300),
         removed in prop::collection::vec(any::<prop::sample::Index>(), 0..60),
-        added_later in prop::collection::vec((any_labels(), 0u32..2_000_000), 0..30),
-        queries in prop::collection::vec(prop::collection::vec(any_matcher(), 0..4), 1..8),
+        added_later in prop::collection::vec((arbitrary_labels(), 0u32..2_000_000), 0..30),
+        queries in prop::collection::vec(prop::collection::vec(arbitrary_matcher(), 0..4), 1..8),
         one_by_one in any::<bool>(),
     ) {
         let mut index = MemIndex::new();
@@ -167,7 +167,7 @@ proptest! {
         if one_by_one {
             removed.iter().for_each(|ordinal| assert!(index.remove(ordinal)));
         } else {
-            index.remove_all(&removed);
+            index.remove_series_set(&removed);
         }
         model.retain(|ordinal, _| !removed.contains(*ordinal));
 
@@ -216,12 +216,12 @@ fn large_indexes_match_a_linear_scan() {
     assert!(bytes < 9000 * 300, "{bytes} bytes for 9000 series that each have a unique value");
 
     // Remove enough series to compact the value texts, then insert some of them again.
-    index.remove_all(&(0..9000).filter(|i| i % 5 > 0).collect());
+    index.remove_series_set(&(0..9000).filter(|i| i % 5 > 0).collect());
     (1..9000).step_by(5).for_each(|i| index.insert(i, &model[&i]));
     model.retain(|i, _| i % 5 <= 1);
     assert_mem_and_sealed_index_match_scan(&index, &model, &queries);
 
-    index.remove_all(&(0..9000).collect());
+    index.remove_series_set(&(0..9000).collect());
     assert_mem_and_sealed_index_match_scan(&index, &Model::new(), &queries);
 }
 
@@ -237,7 +237,7 @@ fn series_counts_by_pair_skip_excluded_series() {
     }
 
     let excluded = RoaringBitmap::from([0]);
-    let mut counts: Vec<_> = index.series_counts_by_pair(&excluded).collect();
+    let mut counts: Vec<_> = index.series_counts_by_label_pair(&excluded).collect();
     counts.sort_unstable();
     assert_eq!(counts, [("__name__", "down", 1), ("__name__", "up", 1), ("job", "b", 2)]);
 }
@@ -259,7 +259,7 @@ fn format_md_sealed_index_example_round_trips() {
     }
 
     let mut block = Vec::new();
-    index.seal_into(&mut block).unwrap();
+    index.serialize_index_into(&mut block).unwrap();
     assert_eq!(block, bytes, "the writer produces the example");
 }
 
@@ -283,11 +283,11 @@ fn batch_insert_equals_single_inserts() {
     (9..)
         .step_by(512)
         .zip(series.chunks(512))
-        .for_each(|(first, part)| batched.insert_consecutive(first, part));
+        .for_each(|(first, part)| batched.insert_consecutive_series(first, part));
 
     let [single, batched] = [single, batched].map(|index| {
         let mut sealed = Vec::new();
-        index.seal_into(&mut sealed).unwrap();
+        index.serialize_index_into(&mut sealed).unwrap();
         sealed
     });
     assert_eq!(single, batched);

@@ -14,7 +14,7 @@ const MAX_UNSORTED: usize = 1 << 14;
 /// A handle to a label value. Index [`LabelValues`] with it to get the text.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ValueRef {
-    /// The number of the value's label pair.
+    /// The id of the label pair (name and value) that this value belongs to.
     pub(super) pair: u32,
     len: u32,
     start: usize,
@@ -45,12 +45,13 @@ impl LabelValues {
         self.sorted.len() + self.unsorted.len()
     }
 
-    /// Iterates over all values, in mostly ascending order.
+    /// Iterates over all values of the label, in mostly ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = ValueRef> {
         self.sorted.iter().chain(&self.unsorted).copied()
     }
 
-    /// Iterates over all values in batches of at most `count`, in mostly ascending order.
+    /// Iterates over all values of the label in batches of at most `count`, in mostly ascending
+    /// order.
     pub(super) fn iter_batches(&self, count: usize) -> impl Iterator<Item = &[ValueRef]> {
         self.sorted.chunks(count).chain(self.unsorted.chunks(count))
     }
@@ -74,8 +75,8 @@ impl LabelValues {
         value
     }
 
-    /// Keeps the values whose pair passes `is_kept`. Returns whether the texts were moved, in which
-    /// case every earlier [`ValueRef`] must be replaced.
+    /// Keeps the label values whose label pair id passes `is_kept`. Returns whether the string
+    /// buffer was compacted, in which case every earlier [`ValueRef`] must be replaced.
     #[must_use]
     pub(super) fn retain(&mut self, is_kept: impl Fn(u32) -> bool) -> bool {
         for list in [&mut self.sorted, &mut self.unsorted] {
@@ -97,7 +98,7 @@ impl LabelValues {
         should_compact
     }
 
-    /// Returns the values that start with `prefix`, in mostly ascending order.
+    /// Returns the label values that start with `prefix`, in mostly ascending order.
     pub(super) fn values_with_prefix(&self, prefix: &str) -> impl Iterator<Item = ValueRef> {
         let has_prefix = move |value: &ValueRef| prefix.is_empty() || self[*value].starts_with(prefix);
         let mut sorted = &self.sorted[..];
@@ -108,7 +109,7 @@ impl LabelValues {
         sorted.iter().copied().chain(self.unsorted.iter().copied().filter(has_prefix))
     }
 
-    /// Returns all values, sorted by text.
+    /// Returns all values of the label, sorted by text.
     pub(super) fn to_sorted(&self) -> Vec<ValueRef> {
         let mut unsorted = self.unsorted.clone();
         unsorted.sort_unstable_by_key(|value| &self[*value]);
@@ -124,7 +125,7 @@ impl LabelValues {
         merged
     }
 
-    /// Returns the memory use in bytes.
+    /// Returns the memory that the label values use, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.texts.capacity() + (self.sorted.capacity() + self.unsorted.capacity()) * size_of::<ValueRef>()
     }

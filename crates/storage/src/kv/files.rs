@@ -30,13 +30,13 @@ pub trait Files: Send + Sync + Debug {
     /// Removes a file if it exists.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Returns the file names that begin with `prefix`.
-    fn list_names(&self, prefix: &str) -> io::Result<Vec<String>>;
+    fn list_file_names(&self, prefix: &str) -> io::Result<Vec<String>>;
     /// Returns the size of a file in bytes.
     fn file_size(&self, name: &str) -> io::Result<u64>;
     /// Hard-links the file `name` to `path`, which must not exist.
     fn export_by_hard_link(&self, name: &str, path: &Path) -> io::Result<()>;
-    /// Links the fsynced file at `path` into the set as `name`. The link is durable when this
-    /// returns.
+    /// Hard-links the fsynced file at `path` into this set of files as `name`. The link is durable
+    /// when this returns.
     fn import_by_hard_link(&self, path: &Path, name: &str) -> io::Result<()>;
 }
 
@@ -54,8 +54,8 @@ impl DiskFiles {
         Self { dir: database.join("days"), removal_lock: RwLock::default() }
     }
 
-    /// Runs `copy_records`, and then links all complete files into the directory of the target
-    /// `database`.
+    /// Runs `copy_records`, and then hard-links all complete day files into the directory of the
+    /// target `database`.
     pub(super) fn create_checkpoint(
         &self,
         database: &Path,
@@ -66,7 +66,7 @@ impl DiskFiles {
 
         let link = || {
             let target = Self::new(database);
-            let mut names = self.list_names("")?;
+            let mut names = self.list_file_names("")?;
             names.retain(|name| name.ends_with(crate::day_file::SUFFIX));
             if names.is_empty() {
                 return Ok(());
@@ -132,7 +132,7 @@ impl Files for DiskFiles {
         }
     }
 
-    fn list_names(&self, prefix: &str) -> io::Result<Vec<String>> {
+    fn list_file_names(&self, prefix: &str) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,

@@ -53,13 +53,13 @@ impl MemoryKv {
     }
 
     /// Sets the faults to inject from now on.
-    pub fn set_faults(&self, faults: Faults) {
+    pub fn set_injected_faults(&self, faults: Faults) {
         let _writing = self.versions.begin_write_to_all_pages();
         *self.faults.lock() = faults;
     }
 
     /// Returns the number of batches that were rejected because of a full disk.
-    pub fn rejected_batches(&self) -> u64 {
+    pub fn rejected_batch_count(&self) -> u64 {
         self.rejected_batches.load(Ordering::Relaxed)
     }
 
@@ -112,7 +112,7 @@ impl Kv for MemoryKv {
         Ok(self.visible.read().get(&(family, key.to_vec())).cloned())
     }
 
-    fn cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
+    fn open_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
         let fails = self.faults.lock().read_fails;
         Box::new(MemoryCursor {
             map: self.visible.read().clone(),
@@ -127,25 +127,25 @@ impl Kv for MemoryKv {
         Arc::clone(&self.day_files) as _
     }
 
-    fn page_versions(&self) -> &PageVersions {
+    fn page_version_tracker(&self) -> &PageVersions {
         &self.versions
     }
 
     fn write(&self, batch: Batch) -> Result<(), StorageError> {
-        let _writing = self.versions.begin_write(&batch);
+        let _writing = self.versions.begin_page_batch_write(&batch);
         self.fail_if_fault_injected(|f| f.stopped, false)?;
         let faults = *self.faults.lock();
         if faults.disk_full {
             self.rejected_batches.fetch_add(1, Ordering::Relaxed);
             if faults.partial_writes {
                 let mut state_changes = batch.changes;
-                state_changes.retain(|change| change.family() == Family::State);
-                apply_changes(&mut self.visible.write(), state_changes.clone());
-                apply_changes(&mut self.durable.lock(), state_changes);
+                state_changes.retain(|change| change.column_family() == Family::State);
+                apply_puts_and_deletes(&mut self.visible.write(), state_changes.clone());
+                apply_puts_and_deletes(&mut self.durable.lock(), state_changes);
             }
             return self.fail_if_fault_injected(|f| f.disk_full, true);
         }
-        apply_changes(&mut self.visible.write(), batch.changes);
+        apply_puts_and_deletes(&mut self.visible.write(), batch.changes);
         Ok(())
     }
 
@@ -159,7 +159,7 @@ impl Kv for MemoryKv {
     fn drop_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
         let _writing = self.versions.begin_write_to_all_pages();
         for map in [&mut *self.visible.write(), &mut *self.durable.lock()] {
-            remove_range(Arc::make_mut(map), family, from, until);
+            remove_key_range(Arc::make_mut(map), family, from, until);
         }
         Ok(())
     }
@@ -197,7 +197,7 @@ impl Kv for MemoryKv {
     }
 }
 
-fn apply_changes(map: &mut Map, changes: Vec<Change>) {
+fn apply_puts_and_deletes(map: &mut Map, changes: Vec<Change>) {
     let map = Arc::make_mut(map);
     for change in changes {
         match change {
@@ -207,12 +207,17 @@ fn apply_changes(map: &mut Map, changes: Vec<Change>) {
             Change::Delete(family, key) => {
                 map.remove(&(family, key));
             }
-            Change::DeleteRange(family, from, until) => remove_range(map, family, &from, &until),
+            Change::DeleteRange(family, from, until) => remove_key_range(map, family, &from, &until),
         }
     }
 }
 
-fn remove_range(map: &mut BTreeMap<(Family, Vec<u8>), Vec<u8>>, family: Family, from: &[u8], until: &[u8]) {
+fn remove_key_range(
+    map: &mut BTreeMap<(Family, Vec<u8>), Vec<u8>>,
+    family: Family,
+    from: &[u8],
+    until: &[u8],
+) {
     let keys: Vec<_> =
         map.range((family, from.to_vec())..(family, until.to_vec())).map(|(k, _)| k.clone()).collect();
     for key in keys {
@@ -229,7 +234,7 @@ struct MemoryCursor<'a> {
 }
 
 impl MemoryCursor<'_> {
-    fn move_to_first_key_from(&mut self, bound: std::ops::Bound<(Family, Vec<u8>)>) {
+    fn seek_to_lower_bound(&mut self, bound: std::ops::Bound<(Family, Vec<u8>)>) {
         let next = self.map.range((bound, std::ops::Bound::Unbounded)).next();
         self.position = next.map(|(k, _)| k.clone()).filter(|(f, _)| *f == self.family && !self.fails);
         self.visited.fetch_add(self.position.is_some().into(), Ordering::Relaxed);
@@ -238,21 +243,21 @@ impl MemoryCursor<'_> {
 
 impl Cursor for MemoryCursor<'_> {
     fn seek(&mut self, key: &[u8]) {
-        self.move_to_first_key_from(std::ops::Bound::Included((self.family, key.to_vec())));
+        self.seek_to_lower_bound(std::ops::Bound::Included((self.family, key.to_vec())));
     }
 
-    fn advance(&mut self) {
+    fn move_to_next_key(&mut self) {
         if let Some(position) = self.position.take() {
-            self.move_to_first_key_from(std::ops::Bound::Excluded(position));
+            self.seek_to_lower_bound(std::ops::Bound::Excluded(position));
         }
     }
 
-    fn current_entry(&self) -> Option<(&[u8], &[u8])> {
+    fn current_key_and_value(&self) -> Option<(&[u8], &[u8])> {
         let position = self.position.as_ref()?;
         Some((&position.1, self.map.get(position)?))
     }
 
-    fn check_status(&self) -> Result<(), StorageError> {
+    fn check_iteration_error(&self) -> Result<(), StorageError> {
         if self.fails {
             return Err(StorageError::Io {
                 what: "memory store".into(),

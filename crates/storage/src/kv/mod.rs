@@ -22,7 +22,8 @@ use crate::StorageError;
 /// The column families. A batch and a flush are atomic across families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Family {
-    /// The column family for the state of shards: Raft state, series, slots and open tiles.
+    /// The column family for the state of shards: Raft state, series, their slots (positions within
+    /// a target), and open tiles (recent samples that are not in chunks yet).
     State,
     /// The column family for pages, which hold the encoded samples.
     Pages,
@@ -64,7 +65,7 @@ pub enum Change {
 
 impl Change {
     /// Returns the column family that the change applies to.
-    pub fn family(&self) -> Family {
+    pub fn column_family(&self) -> Family {
         match self {
             Self::Put(family, ..) | Self::Delete(family, _) | Self::DeleteRange(family, ..) => *family,
         }
@@ -100,11 +101,11 @@ pub trait Cursor {
     /// Moves to the first key that is not below `key`.
     fn seek(&mut self, key: &[u8]);
     /// Moves to the next key.
-    fn advance(&mut self);
+    fn move_to_next_key(&mut self);
     /// Returns the current key and value, or `None` at the end or after an error.
-    fn current_entry(&self) -> Option<(&[u8], &[u8])>;
+    fn current_key_and_value(&self) -> Option<(&[u8], &[u8])>;
     /// Returns the error that ended the iteration, if any.
-    fn check_status(&self) -> Result<(), StorageError>;
+    fn check_iteration_error(&self) -> Result<(), StorageError>;
 }
 
 /// An ordered key-value store.
@@ -112,11 +113,11 @@ pub trait Kv: Send + Sync + Debug {
     /// Returns the value of `key`.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
     /// Returns a cursor over `family` that is not positioned yet.
-    fn cursor(&self, family: Family) -> Box<dyn Cursor + '_>;
+    fn open_cursor(&self, family: Family) -> Box<dyn Cursor + '_>;
     /// Returns a cursor for one-time bulk reads. It does not fill the cache, which is left to
     /// repeated reads.
-    fn scan_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
-        self.cursor(family)
+    fn open_uncached_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
+        self.open_cursor(family)
     }
     /// Evicts the keys of `family` from `from` to `until` (excluded) from caches, so that they are
     /// next read from the disk.
@@ -129,7 +130,7 @@ pub trait Kv: Send + Sync + Debug {
 
     /// Returns the tracker of page writes, with which caches check that their pages are still
     /// current.
-    fn page_versions(&self) -> &PageVersions;
+    fn page_version_tracker(&self) -> &PageVersions;
     /// Applies `batch` atomically. Its changes are visible at once, but durable only after
     /// [`Kv::flush`].
     fn write(&self, batch: Batch) -> Result<(), StorageError>;
@@ -137,7 +138,7 @@ pub trait Kv: Send + Sync + Debug {
     fn flush(&self) -> Result<(), StorageError>;
     /// Flushes, also using the disk space that flushes normally leave free. Meant for a flush after
     /// which files can be deleted.
-    fn flush_without_reserve(&self) -> Result<(), StorageError> {
+    fn flush_using_reserved_disk_space(&self) -> Result<(), StorageError> {
         self.flush()
     }
     /// Permanently drops all keys of `family` from `from` to `until` (excluded), as whole files
@@ -177,22 +178,22 @@ pub struct KvMemory {
 
 /// Calls `visit` for each key and value of `family` whose key begins with `prefix`, in ascending
 /// order. Does not fill the cache.
-pub fn scan_prefix(
+pub fn for_each_key_with_prefix(
     kv: &dyn Kv,
     family: Family,
     prefix: &[u8],
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    let mut cursor = kv.scan_cursor(family);
+    let mut cursor = kv.open_uncached_cursor(family);
     cursor.seek(prefix);
-    while let Some((key, value)) = cursor.current_entry() {
+    while let Some((key, value)) = cursor.current_key_and_value() {
         if !key.starts_with(prefix) {
             break;
         }
         visit(key, value)?;
-        cursor.advance();
+        cursor.move_to_next_key();
     }
-    cursor.check_status()
+    cursor.check_iteration_error()
 }
 
 /// Returns the smallest key above all keys that begin with `prefix`, or `None` if there is none.
@@ -222,7 +223,7 @@ mod tests {
         kv.write(batch).unwrap();
 
         let mut seen = Vec::new();
-        scan_prefix(kv, Family::Pages, &[1], |k, _| {
+        for_each_key_with_prefix(kv, Family::Pages, &[1], |k, _| {
             seen.push(k[1]);
             Ok(())
         })

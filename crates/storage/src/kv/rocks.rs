@@ -20,8 +20,8 @@ use crate::StorageError;
 /// The disk space in bytes that must stay free beyond the written data, for manifests and a running
 /// compaction.
 const RESERVE_BYTES: u64 = 16 << 20;
-/// The disk space in bytes that a flush needs for RocksDB's manifest, and that must stay free even
-/// when the rest of the reserve is used.
+/// The disk space in bytes that a flush needs for RocksDB's manifest. It must stay free even when
+/// the rest of [`RESERVE_BYTES`] is used.
 const MANIFEST_RESERVE_BYTES: u64 = 1 << 20;
 
 /// Memory bounds of a [`RocksKv`].
@@ -107,7 +107,9 @@ impl RocksKv {
         let mut default_family_options = Options::default();
         default_family_options.set_write_buffer_size(1 << 20);
         let families = Family::ALL
-            .map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family, config, &cache)))
+            .map(|family| {
+                ColumnFamilyDescriptor::new(family.name(), column_family_options(family, config, &cache))
+            })
             .into_iter()
             .chain([ColumnFamilyDescriptor::new("default", default_family_options)]);
 
@@ -151,14 +153,14 @@ impl RocksKv {
         }
         std::fs::create_dir(dir).map_err(create_error)?;
 
-        for file in self.db.live_files().map_err(|e| convert_error("list files", &e))? {
+        for file in self.db.live_files().map_err(|e| convert_rocksdb_error("list files", &e))? {
             let name = file.name.trim_start_matches('/');
             if !is_excluded(name) {
                 std::fs::hard_link(self.db.path().join(name), dir.join(name)).map_err(create_error)?;
             }
         }
 
-        DB::repair(&Options::default(), dir).map_err(|e| convert_error("repair", &e))?;
+        DB::repair(&Options::default(), dir).map_err(|e| convert_rocksdb_error("repair", &e))?;
         Self::open(dir, config)
     }
 
@@ -170,10 +172,10 @@ impl RocksKv {
     /// Fails if the disk lacks space for the data about to be written. After running into a full
     /// disk, RocksDB rejects every write until it has recovered, so that is prevented here.
     fn ensure_disk_space(&self, operation: &str, bytes: u64) -> Result<(), StorageError> {
-        self.ensure_space_with_reserve(operation, bytes, RESERVE_BYTES)
+        self.ensure_disk_space_with_reserve(operation, bytes, RESERVE_BYTES)
     }
 
-    fn ensure_space_with_reserve(
+    fn ensure_disk_space_with_reserve(
         &self,
         operation: &str,
         bytes: u64,
@@ -207,8 +209,12 @@ impl RocksKv {
 
     /// Converts the error of a write. Corruption and I/O errors other than a full disk are recorded
     /// as fatal.
-    fn handle_write_error(&self, operation: &str, error: &rocksdb::Error) -> StorageError {
-        let failure = convert_and_record_error(&self.first_corruption, operation, error);
+    fn convert_write_error_and_record_if_fatal(
+        &self,
+        operation: &str,
+        error: &rocksdb::Error,
+    ) -> StorageError {
+        let failure = convert_error_and_record_corruption(&self.first_corruption, operation, error);
         if matches!(error.kind(), ErrorKind::Corruption | ErrorKind::IOError) && !failure.is_disk_full() {
             let message = format!("{failure} (see LOG in {})", self.db.path().display());
             if self.fatal_error.set(message).is_ok() {
@@ -224,7 +230,7 @@ impl RocksKv {
 
     fn cursor_with_options(&self, family: Family, mut options: ReadOptions) -> Box<dyn Cursor + '_> {
         options.set_verify_checksums(true);
-        match self.family_handle(family) {
+        match self.column_family_handle(family) {
             Ok(handle) => {
                 let iter = self.db.raw_iterator_cf_opt(&handle, options);
                 Box::new(RocksCursor { iter, first_corruption: &self.first_corruption })
@@ -233,14 +239,15 @@ impl RocksKv {
         }
     }
 
-    /// Returns the names of the files that hold keys of `family` from `from` to `until` (excluded).
+    /// Returns the names of the table files that hold keys of the column family `family` from
+    /// `from` to `until` (excluded).
     fn table_files_in_range(
         &self,
         family: Family,
         from: &[u8],
         until: &[u8],
     ) -> Result<BTreeSet<String>, StorageError> {
-        let live_files = self.db.live_files().map_err(|e| convert_error("list files", &e))?;
+        let live_files = self.db.live_files().map_err(|e| convert_rocksdb_error("list files", &e))?;
         let overlaps = |file: &LiveFile| {
             file.column_family_name == family.name()
                 && file.start_key.as_deref().is_none_or(|first| first < until)
@@ -249,29 +256,34 @@ impl RocksKv {
         Ok(live_files.into_iter().filter(overlaps).map(|file| file.name).collect())
     }
 
-    fn flush_with_reserve(&self, reserve: u64) -> Result<(), StorageError> {
+    fn flush_keeping_disk_reserve(&self, reserve: u64) -> Result<(), StorageError> {
         self.ensure_no_fatal_error("flush")?;
-        self.ensure_space_with_reserve("flush", self.unflushed_bytes(), reserve)?;
+        self.ensure_disk_space_with_reserve("flush", self.unflushed_bytes(), reserve)?;
         let handles =
-            Family::ALL.into_iter().map(|f| self.family_handle(f)).collect::<Result<Vec<_>, _>>()?;
+            Family::ALL.into_iter().map(|f| self.column_family_handle(f)).collect::<Result<Vec<_>, _>>()?;
         let handles: Vec<_> = handles.iter().collect();
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.db.flush_cfs_opt(&handles, &options).map_err(|e| self.handle_write_error("flush", &e))
+        self.db
+            .flush_cfs_opt(&handles, &options)
+            .map_err(|e| self.convert_write_error_and_record_if_fatal("flush", &e))
     }
 
     /// Returns an upper bound on the bytes that a flush would write.
     fn unflushed_bytes(&self) -> u64 {
         Family::ALL
             .into_iter()
-            .filter_map(|f| self.family_handle(f).ok())
+            .filter_map(|f| self.column_family_handle(f).ok())
             .filter_map(|h| {
                 self.db.property_int_value_cf(&h, "rocksdb.cur-size-all-mem-tables").ok().flatten()
             })
             .sum()
     }
 
-    fn family_handle(&self, family: Family) -> Result<Arc<rocksdb::BoundColumnFamily<'_>>, StorageError> {
+    fn column_family_handle(
+        &self,
+        family: Family,
+    ) -> Result<Arc<rocksdb::BoundColumnFamily<'_>>, StorageError> {
         self.db.cf_handle(family.name()).ok_or_else(|| {
             StorageError::corrupt("database", format!("column family {} is missing", family.name()))
         })
@@ -319,12 +331,12 @@ fn ensure_current_file_exists(dir: &Path) -> Result<(), StorageError> {
 
 /// Converts the error of a read or write, and records it in `first_corruption` if it is the first
 /// corruption.
-fn convert_and_record_error(
+fn convert_error_and_record_corruption(
     first_corruption: &OnceLock<String>,
     operation: &str,
     error: &rocksdb::Error,
 ) -> StorageError {
-    let failure = convert_error(operation, error);
+    let failure = convert_rocksdb_error(operation, error);
     if error.kind() == ErrorKind::Corruption {
         // Only the first corruption is kept.
         let _ = first_corruption.set(failure.to_string());
@@ -332,7 +344,7 @@ fn convert_and_record_error(
     failure
 }
 
-fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Options {
+fn column_family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Options {
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_cache(cache);
     blocks.set_block_size(if family == Family::Pages { 32 << 10 } else { 16 << 10 });
@@ -352,7 +364,7 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
     options
 }
 
-fn convert_error(operation: &str, error: &rocksdb::Error) -> StorageError {
+fn convert_rocksdb_error(operation: &str, error: &rocksdb::Error) -> StorageError {
     let message = error.to_string();
     match error.kind() {
         ErrorKind::Corruption => StorageError::corrupt(format!("database ({operation})"), message),
@@ -368,15 +380,15 @@ fn convert_error(operation: &str, error: &rocksdb::Error) -> StorageError {
 impl Kv for RocksKv {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.db
-            .get_cf(&self.family_handle(family)?, key)
-            .map_err(|e| convert_and_record_error(&self.first_corruption, "get", &e))
+            .get_cf(&self.column_family_handle(family)?, key)
+            .map_err(|e| convert_error_and_record_corruption(&self.first_corruption, "get", &e))
     }
 
-    fn cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
+    fn open_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
         self.cursor_with_options(family, ReadOptions::default())
     }
 
-    fn scan_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
+    fn open_uncached_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         self.cursor_with_options(family, options)
@@ -404,12 +416,12 @@ impl Kv for RocksKv {
         Arc::clone(&self.day_files) as _
     }
 
-    fn page_versions(&self) -> &PageVersions {
+    fn page_version_tracker(&self) -> &PageVersions {
         &self.versions
     }
 
     fn write(&self, batch: Batch) -> Result<(), StorageError> {
-        let _writing = self.versions.begin_write(&batch);
+        let _writing = self.versions.begin_page_batch_write(&batch);
         self.ensure_no_fatal_error("write")?;
 
         // Free disk space is checked only if the write may trigger a flush of the memtables. Small
@@ -429,31 +441,41 @@ impl Kv for RocksKv {
         // hundreds of thousands of changes.
         for change in batch.changes {
             match change {
-                Change::Put(family, key, value) => changes.put_cf(&self.family_handle(family)?, key, value),
-                Change::Delete(family, key) => changes.delete_cf(&self.family_handle(family)?, key),
+                Change::Put(family, key, value) => {
+                    changes.put_cf(&self.column_family_handle(family)?, key, value)
+                }
+                Change::Delete(family, key) => changes.delete_cf(&self.column_family_handle(family)?, key),
                 Change::DeleteRange(family, from, until) => {
-                    changes.delete_range_cf(&self.family_handle(family)?, from.as_slice(), until.as_slice());
+                    changes.delete_range_cf(
+                        &self.column_family_handle(family)?,
+                        from.as_slice(),
+                        until.as_slice(),
+                    );
                 }
             }
         }
 
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(changes, &options).map_err(|e| self.handle_write_error("write", &e))
+        self.db
+            .write_opt(changes, &options)
+            .map_err(|e| self.convert_write_error_and_record_if_fatal("write", &e))
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        self.flush_with_reserve(RESERVE_BYTES)
+        self.flush_keeping_disk_reserve(RESERVE_BYTES)
     }
 
-    fn flush_without_reserve(&self) -> Result<(), StorageError> {
-        self.flush_with_reserve(MANIFEST_RESERVE_BYTES)
+    fn flush_using_reserved_disk_space(&self) -> Result<(), StorageError> {
+        self.flush_keeping_disk_reserve(MANIFEST_RESERVE_BYTES)
     }
 
     fn drop_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
         let _writing = self.versions.begin_write_to_all_pages();
-        let handle = self.family_handle(family)?;
-        self.db.delete_file_in_range_cf(&handle, from, until).map_err(|e| convert_error("drop files", &e))?;
+        let handle = self.column_family_handle(family)?;
+        self.db
+            .delete_file_in_range_cf(&handle, from, until)
+            .map_err(|e| convert_rocksdb_error("drop files", &e))?;
         let mut batch = Batch::default();
         batch.delete_range(family, from.to_vec(), until.to_vec());
         self.write(batch)
@@ -462,7 +484,7 @@ impl Kv for RocksKv {
     fn compact_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
         // Flushes the memtables first, because RocksDB only compacts data that is in table files.
         self.flush()?;
-        let handle = self.family_handle(family)?;
+        let handle = self.column_family_handle(family)?;
         let old_files = self.table_files_in_range(family, from, until)?;
 
         let mut options = CompactOptions::default();
@@ -502,9 +524,9 @@ impl Kv for RocksKv {
 
     fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
         self.ensure_disk_space("checkpoint", self.unflushed_bytes())?;
-        let checkpoint = Checkpoint::new(&self.db).map_err(|e| convert_error("checkpoint", &e))?;
+        let checkpoint = Checkpoint::new(&self.db).map_err(|e| convert_rocksdb_error("checkpoint", &e))?;
         self.day_files.create_checkpoint(dir, || {
-            checkpoint.create_checkpoint(dir).map_err(|e| convert_error("checkpoint", &e))
+            checkpoint.create_checkpoint(dir).map_err(|e| convert_rocksdb_error("checkpoint", &e))
         })
     }
 
@@ -515,13 +537,13 @@ impl Kv for RocksKv {
     fn disk_bytes(&self) -> u64 {
         Family::ALL
             .into_iter()
-            .filter_map(|f| self.family_handle(f).ok())
+            .filter_map(|f| self.column_family_handle(f).ok())
             .filter_map(|h| self.db.property_int_value_cf(&h, "rocksdb.total-sst-files-size").ok().flatten())
             .sum()
     }
 
     fn disk_bytes_in_range(&self, family: Family, from: &[u8], until: &[u8]) -> u64 {
-        let Ok(handle) = self.family_handle(family) else { return 0 };
+        let Ok(handle) = self.column_family_handle(family) else { return 0 };
         self.db.get_approximate_sizes_cf(&handle, &[Range::new(from, until)]).into_iter().sum()
     }
 }
@@ -536,18 +558,18 @@ impl Cursor for RocksCursor<'_> {
         self.iter.seek(key);
     }
 
-    fn advance(&mut self) {
+    fn move_to_next_key(&mut self) {
         if self.iter.valid() {
             self.iter.next();
         }
     }
 
-    fn current_entry(&self) -> Option<(&[u8], &[u8])> {
+    fn current_key_and_value(&self) -> Option<(&[u8], &[u8])> {
         self.iter.item()
     }
 
-    fn check_status(&self) -> Result<(), StorageError> {
-        self.iter.status().map_err(|e| convert_and_record_error(self.first_corruption, "read", &e))
+    fn check_iteration_error(&self) -> Result<(), StorageError> {
+        self.iter.status().map_err(|e| convert_error_and_record_corruption(self.first_corruption, "read", &e))
     }
 }
 
@@ -556,13 +578,13 @@ struct MissingFamilyCursor(Family);
 impl Cursor for MissingFamilyCursor {
     fn seek(&mut self, _key: &[u8]) {}
 
-    fn advance(&mut self) {}
+    fn move_to_next_key(&mut self) {}
 
-    fn current_entry(&self) -> Option<(&[u8], &[u8])> {
+    fn current_key_and_value(&self) -> Option<(&[u8], &[u8])> {
         None
     }
 
-    fn check_status(&self) -> Result<(), StorageError> {
+    fn check_iteration_error(&self) -> Result<(), StorageError> {
         Err(StorageError::corrupt("database", format!("column family {} is missing", self.0.name())))
     }
 }

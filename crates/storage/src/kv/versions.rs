@@ -34,42 +34,42 @@ impl Default for PageVersions {
     }
 }
 
-fn stripe_of_key(key: &[u8]) -> usize {
+fn hash_stripe_of_page_key(key: &[u8]) -> usize {
     xxhash_rust::xxh3::xxh3_64(key.get(..PREFIX_LEN).unwrap_or(key)) as usize % STRIPES
 }
 
 impl PageVersions {
     /// Returns the current version. A cursor created afterwards sees all writes up to it.
-    pub(crate) fn current_version(&self) -> u64 {
+    pub(crate) fn current_page_write_version(&self) -> u64 {
         self.clock.load(SeqCst)
     }
 
     /// Returns whether the day and shard of `key` were not written after `version`, and are not
     /// being written.
-    pub(crate) fn is_unchanged_since(&self, key: &[u8], version: u64) -> bool {
-        let stripe = &self.stripes[stripe_of_key(key)];
+    pub(crate) fn is_page_unchanged_since(&self, key: &[u8], version: u64) -> bool {
+        let stripe = &self.stripes[hash_stripe_of_page_key(key)];
         stripe.writers.load(SeqCst) == 0 && stripe.last_write_version.load(SeqCst) <= version
     }
 
     /// Returns a guard that must be held while `batch` is written.
-    pub(super) fn begin_write(&self, batch: &Batch) -> WriteGuard<'_> {
+    pub(super) fn begin_page_batch_write(&self, batch: &Batch) -> WriteGuard<'_> {
         let mut stripes = Vec::new();
-        for change in batch.changes.iter().filter(|change| change.family() == Family::Pages) {
+        for change in batch.changes.iter().filter(|change| change.column_family() == Family::Pages) {
             match change {
-                Change::Put(_, key, _) | Change::Delete(_, key) => stripes.push(stripe_of_key(key)),
+                Change::Put(_, key, _) | Change::Delete(_, key) => stripes.push(hash_stripe_of_page_key(key)),
                 Change::DeleteRange(..) => return self.begin_write_to_all_pages(),
             }
         }
         stripes.dedup();
-        self.begin_stripe_writes(stripes)
+        self.begin_writes_to_page_stripes(stripes)
     }
 
     /// Returns a guard that must be held while any page may change.
     pub(super) fn begin_write_to_all_pages(&self) -> WriteGuard<'_> {
-        self.begin_stripe_writes((0..STRIPES).collect())
+        self.begin_writes_to_page_stripes((0..STRIPES).collect())
     }
 
-    fn begin_stripe_writes(&self, stripes: Vec<usize>) -> WriteGuard<'_> {
+    fn begin_writes_to_page_stripes(&self, stripes: Vec<usize>) -> WriteGuard<'_> {
         for index in &stripes {
             self.stripes[*index].writers.fetch_add(1, SeqCst);
         }
@@ -98,18 +98,19 @@ mod tests {
         batch.put(Family::Pages, b"today....a".to_vec(), Vec::new());
         batch.put(Family::State, b"yesterday".to_vec(), Vec::new());
 
-        let guard = versions.begin_write(&batch);
-        let during = versions.current_version();
-        let unchanged =
-            |version| [b"today....b", b"yesterdayb"].map(|key| versions.is_unchanged_since(key, version));
+        let guard = versions.begin_page_batch_write(&batch);
+        let during = versions.current_page_write_version();
+        let unchanged = |version| {
+            [b"today....b", b"yesterdayb"].map(|key| versions.is_page_unchanged_since(key, version))
+        };
         assert_eq!(unchanged(during), [false, true]);
 
         drop(guard);
-        let after = versions.current_version();
+        let after = versions.current_page_write_version();
         assert_eq!([during, after].map(unchanged), [[false, true], [true, true]]);
 
         batch.delete_range(Family::Pages, vec![0], vec![255]);
-        drop(versions.begin_write(&batch));
+        drop(versions.begin_page_batch_write(&batch));
         assert_eq!(unchanged(after), [false, false]);
     }
 }

@@ -41,7 +41,7 @@ fn append_entries(log: &Wal, group: GroupId, range: std::ops::Range<u64>, size: 
 pub(super) fn render_log(log: &Wal) -> String {
     let mut out = String::new();
     let id = |id: Option<LogId>| id.map_or("-".to_owned(), |id| format!("{}.{}", id.term, id.index));
-    for (group, state, corruption) in log.list_groups() {
+    for (group, state, corruption) in log.list_raft_groups() {
         let vote = state.vote.map_or("-".into(), |v| {
             format!("{}:{}{}", v.term, v.voted_for, if v.committed { "!" } else { "" })
         });
@@ -94,7 +94,7 @@ fn written_records_are_read_back() {
     log.save_vote_blocking(G1, Vote { term: 1, voted_for: 7, committed: true }).expect("votes");
     append_entries(&log, G1, 0..5, 100);
     append_entries(&log, G2, 0..3, 0);
-    log.save_committed(G1, LogId { term: 1, index: 4 }).expect("records the commit mark");
+    log.save_commit_index(G1, LogId { term: 1, index: 4 }).expect("records the commit mark");
     log.append_blocking(G1, vec![test_entry(2, 3, 10), test_entry(2, 4, 11)]).expect("overwrites");
     log.purge_blocking(G2, LogId { term: 1, index: 1 }).expect("purges");
 
@@ -107,7 +107,7 @@ fn written_records_are_read_back() {
     let log = open_test_wal(&files);
     assert_log_state(&log, expected);
     log.stop_without_flushing();
-    assert_log_state(&open_test_wal(&files.after_kill()), expected);
+    assert_log_state(&open_test_wal(&files.simulate_process_kill()), expected);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn unneeded_segments_are_deleted_and_group_state_is_kept() {
 
     let n_segments = segment_names(&files).len();
     assert!(n_segments > 5, "rolled: {n_segments}");
-    let retention = log.retention_by_group();
+    let retention = log.retained_segments_by_raft_group();
     assert_eq!((retention[0].group, retention[0].first), (G1, 0));
 
     log.purge_blocking(G1, LogId { term: 1, index: 90 }).expect("purges");
@@ -172,7 +172,7 @@ fn unneeded_segments_are_deleted_and_group_state_is_kept() {
                   2: vote 3:9! purged 1.0 committed - last 1.0 first - entries 0";
     assert_log_state(&log, expected);
     log.stop_without_flushing();
-    let log = open_test_wal(&files.after_kill());
+    let log = open_test_wal(&files.simulate_process_kill());
     assert_log_state(&log, expected);
     append_entries(&log, G2, 1..2, 10);
 }
@@ -223,15 +223,15 @@ fn failed_fsync_stops_the_wal_permanently() {
 
     // The page cache still shows the data that the failed fsync dropped. The next start must not
     // trust it.
-    let cut = files.after_kill().after_power_cut(1, |_| false);
+    let cut = files.simulate_process_kill().simulate_power_cut(1, |_| false);
     assert_log_state(&open_test_wal(&cut), "1: vote - purged - committed - last 1.2 first 0 entries 3");
 
     // If the next start still reads the dropped data from the page cache, it makes that data
     // durable before relying on it.
-    let restarted = files.after_kill();
+    let restarted = files.simulate_process_kill();
     drop(open_test_wal(&restarted));
     assert_log_state(
-        &open_test_wal(&restarted.after_power_cut(1, |_| false)),
+        &open_test_wal(&restarted.simulate_power_cut(1, |_| false)),
         "1: vote - purged - committed - last 1.3 first 0 entries 4",
     );
 }
@@ -261,7 +261,7 @@ fn wal_uses_preallocated_space_and_restarts_on_a_full_disk() {
     log.save_vote_blocking(G1, Vote { term: 2, voted_for: 1, committed: true }).expect("votes still work");
 
     log.stop_without_flushing();
-    let files = files.after_kill();
+    let files = files.simulate_process_kill();
     files.inject_fault(Fault::Full);
     let log = open_test_wal(&files);
     assert_eq!(log.group_state(G1).expect("intact").last, Some(LogId { term: 1, index: index - 1 }));
@@ -295,7 +295,7 @@ fn one_flipped_bit_affects_at_most_one_group() {
         let log = open_test_wal(&files);
 
         let corrupt_groups: Vec<_> =
-            log.list_groups().into_iter().filter(|(_, _, corruption)| corruption.is_some()).collect();
+            log.list_raft_groups().into_iter().filter(|(_, _, corruption)| corruption.is_some()).collect();
         assert!(corrupt_groups.len() <= 1, "byte {offset}: {}", render_log(&log));
         let Some((affected, _, error)) = corrupt_groups.into_iter().next() else {
             assert_eq!(render_log(&log), intact_state, "byte {offset}");
@@ -313,8 +313,8 @@ fn one_flipped_bit_affects_at_most_one_group() {
         let other = if affected == G1 { G2 } else { G1 };
         log.append_blocking(other, vec![test_entry(1, 12, 5)]).expect("the other group still works");
 
-        // If the state machine holds all entries durably, nothing is lost and a purge repairs the
-        // group.
+        // If the state machine holds all entries durably, nothing is lost, and purging the corrupt
+        // entries makes the Raft group's log usable again.
         log.purge_blocking(affected, LogId { term: 1, index: 11 }).expect("purges");
         log.append_blocking(affected, vec![test_entry(1, 12, 5)]).expect("repaired");
     }
@@ -417,7 +417,7 @@ fn segment_truncated_at_any_byte_loses_only_its_tail() {
     log.stop_without_flushing();
 
     let name = segment_names(&files)[0].clone();
-    let files = files.after_kill();
+    let files = files.simulate_process_kill();
     let mut used = 0;
     files.corrupt_file(&name, |bytes| used = bytes.iter().rposition(|&b| b != 0).expect("used") + 1);
 
@@ -472,7 +472,7 @@ fn format_md_examples_decode_to_documented_values() {
     let header = record::RecordHeader::decode(&bytes).expect("decodes");
     assert_eq!((header.kind, header.tag, header.lsn, header.batch), (Kind::Entry, 1, 1002, 1001));
     assert_eq!((header.group, header.index, header.term, header.prev_group), (GroupId(5), 42, 2, GroupId(4)));
-    assert_eq!(header.verified_body(&bytes), Some(&b"hello, shard"[..]));
+    assert_eq!(header.record_body_if_checksum_matches(&bytes), Some(&b"hello, shard"[..]));
     assert_eq!(record::record_len(header.body_len) as usize, bytes.len());
 
     let rows = record::decode_group_table(&example("log table")).expect("decodes");

@@ -83,7 +83,7 @@ pub struct LogEntry {
     pub bytes: Bytes,
 }
 
-/// The state that the log keeps for a group besides its entries.
+/// The state that the WAL keeps for a Raft group besides its log entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
     /// The last Raft vote that the group saved.
@@ -314,12 +314,12 @@ impl Wal {
     }
 
     /// Returns the groups in the log, sorted, each with its state and its corruption error, if any.
-    pub fn list_groups(&self) -> Vec<(GroupId, GroupState, Option<LogError>)> {
+    pub fn list_raft_groups(&self) -> Vec<(GroupId, GroupState, Option<LogError>)> {
         let state = self.shared.state.lock();
         let mut groups: Vec<_> = state
             .groups
             .iter()
-            .map(|(id, group)| (*id, to_group_state(group), group.check_intact(*id).err()))
+            .map(|(id, group)| (*id, to_group_state(group), group.ensure_log_not_corrupt(*id).err()))
             .collect();
         groups.sort_by_key(|(id, ..)| *id);
         groups
@@ -330,7 +330,7 @@ impl Wal {
     pub fn group_state(&self, group: GroupId) -> Result<GroupState, LogError> {
         let state = self.shared.state.lock();
         let Some(group_log) = state.groups.get(&group) else { return Ok(GroupState::default()) };
-        group_log.check_intact(group)?;
+        group_log.ensure_log_not_corrupt(group)?;
         Ok(to_group_state(group_log))
     }
 
@@ -344,17 +344,17 @@ impl Wal {
         on_flushed: FlushCallback,
     ) -> Result<(), LogError> {
         self.enqueue_entries(group, entries, on_flushed)?;
-        self.submit_queued();
+        self.start_flushing_queued_records();
         Ok(())
     }
 
     /// Wakes the flusher to write the enqueued records.
-    pub fn submit_queued(&self) {
+    pub fn start_flushing_queued_records(&self) {
         self.shared.wake_flusher();
     }
 
     /// Like [`Wal::append`], but does not wake the flusher, so that entries of other groups can
-    /// share the fsync. [`Wal::submit_queued`] must be called soon.
+    /// share the fsync. [`Wal::start_flushing_queued_records`] must be called soon.
     pub fn enqueue_entries(
         &self,
         group: GroupId,
@@ -379,8 +379,8 @@ impl Wal {
 
         let mut state = self.shared.lock_for_write()?;
         let group_log = state.groups.entry(group).or_default();
-        group_log.check_intact(group)?;
-        if let Some(next) = group_log.next_index()
+        group_log.ensure_log_not_corrupt(group)?;
+        if let Some(next) = group_log.next_log_index()
             && first > next
         {
             return Err(LogError::Hole { group, index: first, last: next.checked_sub(1) });
@@ -399,7 +399,7 @@ impl Wal {
                 bytes: Some(entry.bytes.clone()),
             };
             if let Some(group_log) = state.groups.get_mut(&group) {
-                group_log.push(entry.id.index, slot);
+                group_log.append_log_entry(entry.id.index, slot);
             }
             let on_flushed = if position + 1 == count { on_flushed.take() } else { None };
             state.enqueue_record(PendingRecord {
@@ -420,7 +420,7 @@ impl Wal {
     pub fn save_vote(&self, group: GroupId, vote: Vote, on_flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         let group_log = state.groups.entry(group).or_default();
-        group_log.check_intact(group)?;
+        group_log.ensure_log_not_corrupt(group)?;
         group_log.vote = Some(vote);
         let id = LogId { term: vote.term, index: vote.voted_for };
         state.enqueue_record(PendingRecord::without_body(
@@ -436,10 +436,10 @@ impl Wal {
 
     /// Records that the entries up to `id` are committed. This is only written with the next batch,
     /// because losing it in a crash costs only time.
-    pub fn save_committed(&self, group: GroupId, id: LogId) -> Result<(), LogError> {
+    pub fn save_commit_index(&self, group: GroupId, id: LogId) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         let group_log = state.groups.entry(group).or_default();
-        group_log.check_intact(group)?;
+        group_log.ensure_log_not_corrupt(group)?;
         group_log.committed = Some(id);
         group_log.committed_dirty = true;
         Ok(())
@@ -449,7 +449,7 @@ impl Wal {
     pub fn truncate(&self, group: GroupId, from: u64, on_flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         let group_log = state.groups.entry(group).or_default();
-        group_log.check_intact(group)?;
+        group_log.ensure_log_not_corrupt(group)?;
         group_log.truncate(from);
         let last = group_log.last_log_id();
         let id = LogId { term: last.map_or(0, |last| last.term), index: from };
@@ -493,7 +493,7 @@ impl Wal {
     /// Calls `on_flushed` once everything enqueued before this call is durable. State derived from
     /// entries may be persisted elsewhere only after that; otherwise a crash leaves a state that is
     /// ahead of its log.
-    pub fn flush_barrier(&self, on_flushed: FlushCallback) -> Result<(), LogError> {
+    pub fn notify_when_durable(&self, on_flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.state.lock();
         if let Some(failed) = &state.fatal_error {
             return Err(failed.clone());
@@ -511,9 +511,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Blocks until everything enqueued so far is durable. See [`Wal::flush_barrier`].
+    /// Blocks until everything enqueued so far is durable. See [`Wal::notify_when_durable`].
     pub fn wait_until_durable(&self) -> Result<(), LogError> {
-        self.wait_for_flush(|on_flushed| self.flush_barrier(on_flushed))
+        self.wait_for_flush(|on_flushed| self.notify_when_durable(on_flushed))
     }
 
     /// Reads the entries of `group` in `from..to` that fit into `max_bytes`, but at least one if
@@ -538,14 +538,14 @@ impl Wal {
         from: u64,
         max_bytes: u64,
     ) -> Result<(u64, Option<u64>), LogError> {
-        self.shared.verify_entries(group, from, max_bytes)
+        self.shared.verify_log_entries_on_disk(group, from, max_bytes)
     }
 
     /// Returns the term and index of entry `index` without reading it, or `None` if it is absent.
     pub fn log_id_at(&self, group: GroupId, index: u64) -> Option<LogId> {
         let state = self.shared.state.lock();
         let group_log = state.groups.get(&group)?;
-        match group_log.entry_slot(index) {
+        match group_log.log_entry_at(index) {
             Some(slot) if slot.status != EntryStatus::Lost => Some(LogId { term: slot.term, index }),
             _ => group_log.purged.filter(|purged| purged.index == index),
         }
@@ -564,8 +564,8 @@ impl Wal {
 
     /// Returns how much of the log each group retains, largest first. The first groups are the ones
     /// to flush and purge when the log grows too long.
-    pub fn retention_by_group(&self) -> Vec<SegmentRetention> {
-        self.shared.retention_by_group()
+    pub fn retained_segments_by_raft_group(&self) -> Vec<SegmentRetention> {
+        self.shared.retained_wal_by_raft_group()
     }
 
     /// Returns the seeded bug that is enabled for this log and its users.
@@ -577,7 +577,7 @@ impl Wal {
     /// Returns whether the `ClockInApply` bug is enabled and this node's wall clock is far behind
     /// `now_ms`.
     #[cfg(feature = "seeded_bugs")]
-    pub(crate) fn is_skipped_by_clock_bug(&self, now_ms: i64) -> bool {
+    pub(crate) fn should_seeded_clock_bug_skip_entry(&self, now_ms: i64) -> bool {
         self.seeded_bug() == Some(SeededBug::ClockInApply) && self.shared.clock.now_ms() + 600_000 < now_ms
     }
 

@@ -1,5 +1,5 @@
-//! Tests that the WAL never loses acknowledged data (invariant I1): random sequences of operations
-//! on faulty files, with power cuts and kills at random points, are checked against a simple model.
+//! Tests that the WAL never loses acknowledged data: random sequences of operations on faulty
+//! files, with power cuts and kills at random points, are checked against a simple model.
 //!
 //! After each power cut, every acknowledged entry is intact, no unwritten entry appears, votes
 //! never go back, and the log accepts appends again. The same operations on a log without fsync
@@ -26,7 +26,7 @@ enum Step {
     Reopen,
 }
 
-fn any_step() -> impl Strategy<Value = Step> {
+fn arbitrary_wal_operation() -> impl Strategy<Value = Step> {
     let group = 1..4_u64;
     let size = prop_oneof![0..40_usize, 400..700_usize, 3000..5000_usize];
     prop_oneof![
@@ -60,7 +60,7 @@ struct Model {
 }
 
 impl Model {
-    fn next_index(&self) -> u64 {
+    fn next_log_index(&self) -> u64 {
         self.entries.keys().next_back().map(|i| i + 1).or(self.purged.map(|p| p.index + 1)).unwrap_or(0)
     }
 
@@ -72,7 +72,7 @@ impl Model {
 
 /// Runs `steps` against a WAL, followed by a power cut. Returns a description of the lost data as
 /// the error.
-fn run_steps_against_model(steps: &[Step], config: &LogConfig) -> Result<(), String> {
+fn run_wal_operations_against_model(steps: &[Step], config: &LogConfig) -> Result<(), String> {
     let mut files = FaultyFiles::new();
     let open = |files: &FaultyFiles| {
         open_wal_with_config(files, config.clone()).map_err(|e| format!("does not open: {e}"))
@@ -85,15 +85,18 @@ fn run_steps_against_model(steps: &[Step], config: &LogConfig) -> Result<(), Str
             Step::Append { group, count, size, wait } => {
                 let model = models.entry(group).or_default();
                 let entries: Vec<_> =
-                    (0..count).map(|i| test_entry(model.term, model.next_index() + i, size)).collect();
+                    (0..count).map(|i| test_entry(model.term, model.next_log_index() + i, size)).collect();
                 append_and_update_model(&log, group, model, entries, wait)?;
             }
             Step::Overwrite { group, back, size } => {
                 let model = models.entry(group).or_default();
                 let first = model.purged.map_or(0, |p| p.index + 1);
                 model.term += 1;
-                let entries =
-                    vec![test_entry(model.term, model.next_index().saturating_sub(back).max(first), size)];
+                let entries = vec![test_entry(
+                    model.term,
+                    model.next_log_index().saturating_sub(back).max(first),
+                    size,
+                )];
                 append_and_update_model(&log, group, model, entries, true)?;
             }
             Step::Vote { group, wait } => {
@@ -111,13 +114,13 @@ fn run_steps_against_model(steps: &[Step], config: &LogConfig) -> Result<(), Str
             Step::Truncate { group, back } => {
                 let model = models.entry(group).or_default();
                 let first = model.purged.map_or(0, |p| p.index + 1);
-                let from = model.next_index().saturating_sub(back).max(first);
+                let from = model.next_log_index().saturating_sub(back).max(first);
                 model.truncate_from(from);
                 log.wait_for_flush(|f| log.truncate(GroupId(group), from, f)).map_err(|e| e.to_string())?;
             }
             Step::Purge { group, keep } => {
                 let model = models.entry(group).or_default();
-                let Some(upto) = model.next_index().checked_sub(keep + 1) else { continue };
+                let Some(upto) = model.next_log_index().checked_sub(keep + 1) else { continue };
                 let Some(id) = model.entries.get(&upto).map(|e| e.id) else { continue };
                 // As in production, only acknowledged entries that are durable elsewhere are
                 // purged.
@@ -129,20 +132,20 @@ fn run_steps_against_model(steps: &[Step], config: &LogConfig) -> Result<(), Str
             Step::Commit { group } => {
                 let model = models.entry(group).or_default();
                 if let Some(last) = model.entries.values().next_back() {
-                    log.save_committed(GroupId(group), last.id).map_err(|e| e.to_string())?;
+                    log.save_commit_index(GroupId(group), last.id).map_err(|e| e.to_string())?;
                 }
             }
             Step::PowerCut { seed, keep } => {
                 log.stop_without_flushing();
-                files = files.after_power_cut(seed, |random| (random >> 56) < u64::from(keep));
+                files = files.simulate_power_cut(seed, |random| (random >> 56) < u64::from(keep));
                 log = open(&files)?;
-                check_against_models(&log, &mut models)?;
+                check_recovered_wal_against_models(&log, &mut models)?;
             }
             Step::Kill => {
                 log.stop_without_flushing();
-                files = files.after_kill();
+                files = files.simulate_process_kill();
                 log = open(&files)?;
-                check_against_models(&log, &mut models)?;
+                check_recovered_wal_against_models(&log, &mut models)?;
             }
             Step::Reopen => {
                 log.close().map_err(|e| e.to_string())?;
@@ -152,7 +155,7 @@ fn run_steps_against_model(steps: &[Step], config: &LogConfig) -> Result<(), Str
                 }
                 files = files.independent_copy();
                 log = open(&files)?;
-                check_against_models(&log, &mut models)?;
+                check_recovered_wal_against_models(&log, &mut models)?;
             }
         }
     }
@@ -185,7 +188,7 @@ fn append_and_update_model(
 
 /// Checks the recovered WAL against each group's model, and then updates the models to the
 /// recovered state.
-fn check_against_models(log: &Wal, models: &mut BTreeMap<u64, Model>) -> Result<(), String> {
+fn check_recovered_wal_against_models(log: &Wal, models: &mut BTreeMap<u64, Model>) -> Result<(), String> {
     for (&group, model) in models {
         let state = log.group_state(GroupId(group)).map_err(|e| format!("group {group}: {e}"))?;
         let first = state.purged.map_or(0, |p| p.index + 1);
@@ -228,8 +231,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
 
     #[test]
-    fn i1_acknowledged_entries_and_votes_survive_crashes(steps in prop::collection::vec(any_step(), 1..60)) {
-        prop_assert_eq!(run_steps_against_model(&steps, &small_wal_config()), Ok(()));
+    fn i1_acknowledged_wal_entries_and_votes_survive_crashes(steps in prop::collection::vec(arbitrary_wal_operation(), 1..60)) {
+        prop_assert_eq!(run_wal_operations_against_model(&steps, &small_wal_config()), Ok(()));
     }
 }
 
@@ -241,9 +244,10 @@ fn harness_detects_a_missing_fsync() {
     let vote = [Step::Vote { group: 2, wait: true }, cut];
     for (bug, history) in [(SeededBug::UnsyncedAppend, &append), (SeededBug::UnsyncedVote, &vote)] {
         let config = LogConfig { seeded_bug: Some(bug), ..small_wal_config() };
-        let lost = run_steps_against_model(history, &config).expect_err("the missing fsync must be detected");
+        let lost = run_wal_operations_against_model(history, &config)
+            .expect_err("the missing fsync must be detected");
         assert!(lost.contains("acknowledged entry") || lost.contains("vote"), "{bug:?}: {lost}");
-        assert_eq!(run_steps_against_model(history, &small_wal_config()), Ok(()));
+        assert_eq!(run_wal_operations_against_model(history, &small_wal_config()), Ok(()));
     }
 }
 

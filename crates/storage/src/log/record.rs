@@ -26,8 +26,8 @@ pub(crate) const BODY_END: u8 = 0xb5;
 /// entries are at most a quarter of this, but logs written before that limit existed may hold
 /// larger ones.
 pub(crate) const MAX_BODY_LEN: u32 = 4 * MAX_ENTRY_BYTES as u32;
-/// The group id of records that belong to no group, and the `prev_group` of the first record of a
-/// WAL.
+/// The Raft group id of WAL records that belong to no group, and the `prev_group` of the first
+/// record of a WAL.
 pub(crate) const NO_GROUP: GroupId = GroupId(u64::MAX);
 
 /// The type of a WAL record.
@@ -91,8 +91,8 @@ pub(crate) struct RecordHeader {
     pub(crate) group: GroupId,
     pub(crate) index: u64,
     pub(crate) term: u64,
-    /// The group of the previous record, which identifies the affected group if that record's
-    /// header is corrupt.
+    /// The Raft group of the previous WAL record, which identifies the affected group if that
+    /// record's header is corrupt.
     pub(crate) prev_group: GroupId,
 }
 
@@ -183,7 +183,7 @@ impl RecordHeader {
 
     /// Returns the body of `record`, which starts with this header, if it is complete and its
     /// checksum matches.
-    pub(crate) fn verified_body<'a>(&self, record: &'a [u8]) -> Option<&'a [u8]> {
+    pub(crate) fn record_body_if_checksum_matches<'a>(&self, record: &'a [u8]) -> Option<&'a [u8]> {
         if self.body_len == 0 {
             return Some(&[]);
         }
@@ -222,7 +222,7 @@ pub(crate) fn encode_segment_header(seq: u64, first_lsn: u64) -> [u8; SEGMENT_HE
 /// The result of decoding the first bytes of a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentHeader {
-    /// A segment that this binary can read.
+    /// The header of a WAL segment whose format this binary can read.
     Valid {
         /// The sequence number of the segment, as in its file name.
         seq: u64,

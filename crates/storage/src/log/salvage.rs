@@ -60,9 +60,9 @@ pub(crate) fn salvage_wal(
     }
 
     for (id, group) in &mut scanned.groups {
-        let Err(error) = group.check_intact(*id) else { continue };
+        let Err(error) = group.ensure_log_not_corrupt(*id) else { continue };
         let known_last = group.last_log_id();
-        let lost_from = group.truncate_to_intact();
+        let lost_from = group.truncate_log_to_intact_entries();
         let kept_last = group.last_log_id();
         report.push(SalvagedGroup {
             group: *id,
@@ -92,11 +92,15 @@ pub(crate) fn salvage_wal(
     let mut registry = Registry::default();
     let clock = Arc::new(SystemClock::new());
     let (shared, mut writer) =
-        writer::open_from_scan(Arc::clone(files), config, clock, &mut registry, scanned, last_seq + 2)?;
+        writer::open_wal_from_scan(Arc::clone(files), config, clock, &mut registry, scanned, last_seq + 2)?;
 
     let groups: Vec<(GroupId, u64, u64)> = {
         let state = shared.state.lock();
-        state.groups.iter().map(|(id, group)| (*id, group.first_index(), group.end_index())).collect()
+        state
+            .groups
+            .iter()
+            .map(|(id, group)| (*id, group.first_index(), group.log_index_after_retained_entries()))
+            .collect()
     };
     for (group, first, end) in groups {
         let mut next_index = first;
@@ -109,7 +113,7 @@ pub(crate) fn salvage_wal(
                 for entry in entries {
                     let append_id = state.next_append_id();
                     if let Some(slot) =
-                        state.groups.get_mut(&group).and_then(|g| g.entry_slot_mut(entry.id.index))
+                        state.groups.get_mut(&group).and_then(|g| g.log_entry_at_mut(entry.id.index))
                     {
                         *slot = EntrySlot {
                             append_id,

@@ -58,7 +58,8 @@ pub(crate) struct ScanResult {
     pub(crate) corrupt_records: u64,
     /// The number of headers in which a flipped bit was corrected.
     pub(crate) repaired_headers: u64,
-    /// The next segment number for each segment that ends with a roll record.
+    /// For each WAL segment that ends with a rollover record, the number of the segment in which
+    /// the WAL continues.
     rolls: HashMap<u64, u64>,
     /// Whether the lost records just before the next record were already attributed to a group, so
     /// that the gap in sequence numbers is not reported again.
@@ -133,7 +134,7 @@ pub(crate) fn scan_segments(files: &dyn LogFiles, ignore_missing: bool) -> Resul
     }
 
     if let Some(tail) = &result.tail
-        && let Some(next) = result.next_segment_after_roll(tail.segment)
+        && let Some(next) = result.next_segment_after_rollover(tail.segment)
         && result.spare.as_ref().is_none_or(|(seq, _)| *seq != next)
         && !result.unused_segments.contains(&next)
         && !ignore_missing
@@ -167,7 +168,7 @@ fn is_segment_used(files: &dyn LogFiles, dir_name: &str, seq: u64) -> Result<boo
         return Ok(true);
     }
     let bytes = read_segment_bytes(&*file, dir_name, seq)?;
-    Ok(find_next_header(&bytes, SEGMENT_HEADER_LEN, 0).is_some())
+    Ok(find_next_record_header(&bytes, SEGMENT_HEADER_LEN, 0).is_some())
 }
 
 /// Returns the length of `bytes` without trailing zeros.
@@ -183,7 +184,7 @@ fn len_without_trailing_zeros(bytes: &[u8]) -> usize {
 }
 
 /// Finds the next valid header at or after `from` whose sequence number is above `lsn`.
-fn find_next_header(bytes: &[u8], mut from: usize, lsn: u64) -> Option<(usize, RecordHeader)> {
+fn find_next_record_header(bytes: &[u8], mut from: usize, lsn: u64) -> Option<(usize, RecordHeader)> {
     loop {
         let offset = record::find_record_magic(bytes, from)?;
         match RecordHeader::decode(&bytes[offset..]) {
@@ -210,16 +211,16 @@ fn looks_like_torn_write(bytes: &[u8], from: usize, to: usize) -> bool {
 }
 
 impl ScanResult {
-    /// Returns the number of the segment in which the WAL continues, if `segment` ends with a roll
-    /// record.
-    fn next_segment_after_roll(&self, segment: u64) -> Option<u64> {
+    /// Returns the number of the segment in which the WAL continues, if `segment` ends with a
+    /// rollover record.
+    fn next_segment_after_rollover(&self, segment: u64) -> Option<u64> {
         self.rolls.get(&segment).copied()
     }
 
     fn replay_segment(&mut self, seq: u64, bytes: &[u8], is_last: bool, is_first: bool) {
         let (parts, end) = self.split_into_records(bytes, seq);
-        // For each part of the segment, finds the highest batch number that follows it. A record of
-        // a later batch proves that the part was fsynced.
+        // For each record or unreadable range of the segment, finds the highest number of a write
+        // batch after it. A record of a later batch proves that the earlier bytes were fsynced.
         let mut later_batch = vec![0; parts.len()];
         let mut highest = if is_last { 0 } else { u64::MAX };
         for (position, part) in parts.iter().enumerate().rev() {
@@ -245,7 +246,7 @@ impl ScanResult {
                     if header.kind == Kind::Table {
                         tables += 1;
                     }
-                    self.apply_record(header, seq, *offset, bytes);
+                    self.replay_wal_record(header, seq, *offset, bytes);
                     if header.batch != last_batch {
                         last_batch = header.batch;
                         tail.rewrite_from = *offset as u64;
@@ -261,7 +262,7 @@ impl ScanResult {
                         tail.dirty_to = end as u64;
                         break;
                     }
-                    self.handle_corrupt_body(header, seq, *offset);
+                    self.report_corrupt_record_body(header, seq, *offset);
                     self.next_lsn = header.lsn + 1;
                     self.last_group = Some(header.group);
                     tail.offset = to as u64;
@@ -274,7 +275,7 @@ impl ScanResult {
                         tail.dirty_to = end as u64;
                         break;
                     }
-                    self.handle_unreadable_range(seq, *from, *to, parts.get(position + 1));
+                    self.attribute_unreadable_range_to_groups(seq, *from, *to, parts.get(position + 1));
                     tail.offset = (*to as u64).next_multiple_of(8);
                 }
             }
@@ -282,7 +283,7 @@ impl ScanResult {
 
         if is_first && tables == 0 && !parts.is_empty() {
             let reason: Arc<str> = format!("{}: the group table is corrupt", segment_name(seq)).into();
-            self.mark_all_groups_suspect(&reason);
+            self.mark_all_groups_possibly_corrupt(&reason);
         }
         if is_last {
             self.tail = Some(tail);
@@ -309,7 +310,7 @@ impl ScanResult {
             }
 
             let Some(header) = header else {
-                let next = find_next_header(bytes, at + 8, lsn).map_or(end, |(next, _)| next);
+                let next = find_next_record_header(bytes, at + 8, lsn).map_or(end, |(next, _)| next);
                 parts.push(SegmentPart::Bad { from: at, to: next });
                 at = next;
                 continue;
@@ -317,7 +318,10 @@ impl ScanResult {
 
             lsn = header.lsn;
             let to = at + record_len(header.body_len) as usize;
-            if bytes.get(at..to).is_some_and(|record| header.verified_body(record).is_some()) {
+            if bytes
+                .get(at..to)
+                .is_some_and(|record| header.record_body_if_checksum_matches(record).is_some())
+            {
                 parts.push(SegmentPart::Good { header, at });
             } else {
                 parts.push(SegmentPart::BadBody { header, at });
@@ -328,7 +332,7 @@ impl ScanResult {
     }
 
     /// Applies a record to the state of the groups.
-    fn apply_record(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
+    fn replay_wal_record(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
         if header.lsn > self.next_lsn {
             let reason: Arc<str> = format!(
                 "{} at {offset}: records {} to {} are missing before it",
@@ -341,7 +345,7 @@ impl ScanResult {
             // identified their group, any group may be affected.
             if !self.is_gap_attributed {
                 self.corrupt_records += 1;
-                self.mark_all_groups_suspect(&reason);
+                self.mark_all_groups_possibly_corrupt(&reason);
             }
         }
 
@@ -359,33 +363,38 @@ impl ScanResult {
                 };
                 let gap_reason: Arc<str> =
                     format!("entries before the one in {} at {offset} are missing", segment_name(seq)).into();
-                self.group_mut(header.group).push_recovered(header.index, slot, &gap_reason);
+                self.raft_group_log_mut(header.group).append_recovered_log_entry(
+                    header.index,
+                    slot,
+                    &gap_reason,
+                );
             }
             Kind::Vote => {
                 let vote = Vote { term: header.term, voted_for: header.index, committed: header.tag == 1 };
-                self.group_mut(header.group).vote = Some(vote);
+                self.raft_group_log_mut(header.group).vote = Some(vote);
             }
-            Kind::Truncate => self.group_mut(header.group).truncate(header.index),
-            Kind::Purge => self.group_mut(header.group).purge(id),
-            Kind::Committed => self.group_mut(header.group).committed = Some(id),
+            Kind::Truncate => self.raft_group_log_mut(header.group).truncate(header.index),
+            Kind::Purge => self.raft_group_log_mut(header.group).purge(id),
+            Kind::Committed => self.raft_group_log_mut(header.group).committed = Some(id),
             Kind::Forget => {
                 self.groups.remove(&header.group);
             }
-            Kind::Table => self.apply_group_table(header, seq, offset, bytes),
+            Kind::Table => self.replay_raft_group_table(header, seq, offset, bytes),
             Kind::Roll => {
                 self.rolls.insert(seq, header.index);
             }
         }
     }
 
-    fn apply_group_table(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
-        let rows = header.verified_body(&bytes[offset..]).and_then(record::decode_group_table);
+    fn replay_raft_group_table(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
+        let rows =
+            header.record_body_if_checksum_matches(&bytes[offset..]).and_then(record::decode_group_table);
         let Some(rows) = rows else {
-            // The record's checksum matched, so the group table was written incorrectly rather than
-            // corrupted later.
+            // The record's checksum matched, so its table of Raft group states was written
+            // incorrectly rather than corrupted later.
             let reason: Arc<str> =
                 format!("{} at {offset}: failed to decode the group table", segment_name(seq)).into();
-            self.mark_all_groups_suspect(&reason);
+            self.mark_all_groups_possibly_corrupt(&reason);
             return;
         };
 
@@ -396,11 +405,11 @@ impl ScanResult {
         .into();
         self.groups.retain(|group, _| rows.iter().any(|(row, _)| row == group));
         for (group, row) in &rows {
-            self.group_mut(*group).apply_table_row(row, &gap_reason);
+            self.raft_group_log_mut(*group).apply_persisted_group_state(row, &gap_reason);
         }
     }
 
-    fn group_mut(&mut self, group: GroupId) -> &mut GroupLog {
+    fn raft_group_log_mut(&mut self, group: GroupId) -> &mut GroupLog {
         self.groups.entry(group).or_default()
     }
 
@@ -413,7 +422,7 @@ impl ScanResult {
 
     /// Handles a record with a valid header and a corrupt body, which loses a log entry or one copy
     /// of the group table.
-    fn handle_corrupt_body(&mut self, header: &RecordHeader, seq: u64, offset: usize) {
+    fn report_corrupt_record_body(&mut self, header: &RecordHeader, seq: u64, offset: usize) {
         self.record_corruption(seq);
         let what: Arc<str> =
             format!("{} at {offset}: the checksum of record {} is wrong", segment_name(seq), header.lsn)
@@ -421,7 +430,7 @@ impl ScanResult {
         tracing::error!(group = header.group.0, index = header.index, %what, "corrupt WAL record");
 
         if header.kind == Kind::Entry {
-            let group = self.group_mut(header.group);
+            let group = self.raft_group_log_mut(header.group);
             let slot = EntrySlot {
                 append_id: 0,
                 term: header.term,
@@ -430,13 +439,19 @@ impl ScanResult {
                 status: EntryStatus::Lost,
                 bytes: None,
             };
-            group.push_recovered(header.index, slot, &what);
+            group.append_recovered_log_entry(header.index, slot, &what);
             group.loss_reason.get_or_insert(what);
         }
     }
 
     /// Handles a byte range without a readable header.
-    fn handle_unreadable_range(&mut self, seq: u64, from: usize, to: usize, next: Option<&SegmentPart>) {
+    fn attribute_unreadable_range_to_groups(
+        &mut self,
+        seq: u64,
+        from: usize,
+        to: usize,
+        next: Option<&SegmentPart>,
+    ) {
         self.record_corruption(seq);
         let what: Arc<str> =
             format!("{} at {from}: {} bytes are not a valid record", segment_name(seq), to - from).into();
@@ -453,15 +468,15 @@ impl ScanResult {
 
         self.is_gap_attributed = true;
         match affected_group {
-            // The lost record belongs to no group. The group table is stored twice, so losing one
-            // copy is harmless.
+            // The lost record belongs to no Raft group. The table of group states is stored twice,
+            // so losing one copy is harmless.
             Some(group) if group == record::NO_GROUP => {}
-            Some(group) => self.group_mut(group).suspect_reason = Some(what),
-            None => self.mark_all_groups_suspect(&what),
+            Some(group) => self.raft_group_log_mut(group).suspect_reason = Some(what),
+            None => self.mark_all_groups_possibly_corrupt(&what),
         }
     }
 
-    fn mark_all_groups_suspect(&mut self, reason: &Arc<str>) {
+    fn mark_all_groups_possibly_corrupt(&mut self, reason: &Arc<str>) {
         for group in self.groups.values_mut() {
             group.suspect_reason = Some(Arc::clone(reason));
         }

@@ -88,26 +88,26 @@ impl State {
 
     /// Records that `records` more records are durable, and returns the barrier callbacks that are
     /// now due.
-    pub(crate) fn advance_flushed_count(&mut self, records: usize) -> Vec<FlushCallback> {
+    pub(crate) fn mark_records_durable(&mut self, records: usize) -> Vec<FlushCallback> {
         self.n_flushed += records as u64;
         let flushed = self.n_flushed;
         self.barriers.extract_if(.., |(upto, _)| *upto <= flushed).map(|(_, waiter)| waiter).collect()
     }
 
     /// Takes all queued records and barrier callbacks, for when no more data will be written.
-    pub(crate) fn drain_waiters(&mut self) -> (Vec<PendingRecord>, Vec<FlushCallback>) {
+    pub(crate) fn take_queued_records_and_barriers(&mut self) -> (Vec<PendingRecord>, Vec<FlushCallback>) {
         (self.queue.drain(..).collect(), self.barriers.drain(..).map(|(_, waiter)| waiter).collect())
     }
 
     /// Records that an entry is durable at `position`, and evicts old entries from the cache.
-    pub(crate) fn mark_entry_stored(
+    pub(crate) fn mark_log_entry_stored(
         &mut self,
         record: &PendingRecord,
         position: RecordPosition,
         cache_bytes: usize,
     ) {
         let Some(slot) =
-            self.groups.get_mut(&record.group).and_then(|group| group.entry_slot_mut(record.id.index))
+            self.groups.get_mut(&record.group).and_then(|group| group.log_entry_at_mut(record.id.index))
         else {
             return;
         };
@@ -125,7 +125,7 @@ impl State {
         while self.cached_bytes > cache_bytes {
             let Some((group, index, cost)) = self.cached.pop_front() else { break };
             self.cached_bytes -= cost;
-            let slot = self.groups.get_mut(&group).and_then(|group| group.entry_slot_mut(index));
+            let slot = self.groups.get_mut(&group).and_then(|group| group.log_entry_at_mut(index));
             if let Some(slot) = slot
                 && matches!(slot.status, EntryStatus::Stored(_))
             {
@@ -189,18 +189,18 @@ impl Shared {
         {
             let state = self.state.lock();
             let Some(group_log) = state.groups.get(&group) else { return Ok(Vec::new()) };
-            let to = to.min(group_log.end_index());
+            let to = to.min(group_log.log_index_after_retained_entries());
             if from >= to {
                 return Ok(Vec::new());
             }
             if from < group_log.first_index() {
-                group_log.check_intact(group)?;
+                group_log.ensure_log_not_corrupt(group)?;
                 return Err(LogError::EntryNotFound { group, index: from });
             }
 
             let mut bytes = 0;
             for index in from..to {
-                let Some(slot) = group_log.entry_slot(index) else { break };
+                let Some(slot) = group_log.log_entry_at(index) else { break };
                 bytes += slot.len as usize;
                 if bytes > max_bytes && !to_read.is_empty() {
                     break;
@@ -212,7 +212,7 @@ impl Shared {
                         None => return Err(LogError::EntryNotFound { group, index }),
                     },
                     (None, EntryStatus::Lost | EntryStatus::Queued) => {
-                        group_log.check_intact(group)?;
+                        group_log.ensure_log_not_corrupt(group)?;
                         return Err(LogError::EntryNotFound { group, index });
                     }
                 };
@@ -230,7 +230,7 @@ impl Shared {
                 Source::File(file, position) => {
                     self.metrics.cache_misses.inc();
                     self.read_entry(group, id, len, &*file, position)
-                        .inspect_err(|error| self.mark_entry_lost(group, id.index, error))?
+                        .inspect_err(|error| self.mark_log_entry_lost(group, id.index, error))?
                 }
             };
             entries.push(LogEntry { id, tag, bytes });
@@ -240,12 +240,12 @@ impl Shared {
 
     /// Marks a corrupt entry as lost, so that the corruption is reported when the group is next
     /// started.
-    fn mark_entry_lost(&self, group: GroupId, index: u64, error: &LogError) {
+    fn mark_log_entry_lost(&self, group: GroupId, index: u64, error: &LogError) {
         let LogError::Corrupt { what, .. } = error else { return };
         let mut state = self.state.lock();
         let Some(group_log) = state.groups.get_mut(&group) else { return };
         if let Some(slot) =
-            group_log.entry_slot_mut(index).filter(|slot| matches!(slot.status, EntryStatus::Stored(_)))
+            group_log.log_entry_at_mut(index).filter(|slot| matches!(slot.status, EntryStatus::Stored(_)))
         {
             slot.status = EntryStatus::Lost;
             group_log.loss_reason.get_or_insert_with(|| Arc::clone(what));
@@ -255,7 +255,7 @@ impl Shared {
     /// Verifies about `max_bytes` of the entries of `group` from index `from` on by reading them
     /// from disk, even if they are cached. Returns the number of bytes verified and the index to
     /// continue from, which is `None` at the end.
-    pub(crate) fn verify_entries(
+    pub(crate) fn verify_log_entries_on_disk(
         &self,
         group: GroupId,
         from: u64,
@@ -267,12 +267,12 @@ impl Shared {
         {
             let state = self.state.lock();
             let Some(group_log) = state.groups.get(&group) else { return Ok((0, None)) };
-            for index in from.max(group_log.first_index())..group_log.end_index() {
+            for index in from.max(group_log.first_index())..group_log.log_index_after_retained_entries() {
                 if bytes >= max_bytes {
                     next = Some(index);
                     break;
                 }
-                let Some(slot) = group_log.entry_slot(index) else { break };
+                let Some(slot) = group_log.log_entry_at(index) else { break };
                 let EntryStatus::Stored(position) = slot.status else { continue };
                 let Some(file) = state.segments.get(&position.segment) else { continue };
                 bytes += u64::from(slot.len);
@@ -308,7 +308,7 @@ impl Shared {
                     && header.index == id.index
                     && header.term == id.term
                     && header.body_len == len
-                    && header.verified_body(&record).is_some()
+                    && header.record_body_if_checksum_matches(&record).is_some()
             });
         if !is_valid {
             self.metrics.corrupt_records.inc();
@@ -321,7 +321,7 @@ impl Shared {
         Ok(Bytes::from(record).slice(RECORD_HEADER_LEN..RECORD_HEADER_LEN + len as usize))
     }
 
-    pub(crate) fn retention_by_group(&self) -> Vec<SegmentRetention> {
+    pub(crate) fn retained_wal_by_raft_group(&self) -> Vec<SegmentRetention> {
         let state = self.state.lock();
         let Some(current) = state.segments.keys().next_back().copied() else { return Vec::new() };
         let mut retention: Vec<SegmentRetention> = state

@@ -26,7 +26,7 @@ pub(crate) struct RecordPosition {
 /// The durability state of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryStatus {
-    /// The entry waits in the flusher's queue and is not durable yet.
+    /// The log entry waits to be written and fsynced to the WAL, and is not durable yet.
     Queued,
     /// The entry is durable at this position in the WAL.
     Stored(RecordPosition),
@@ -54,15 +54,15 @@ pub(crate) struct GroupLog {
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogId>,
     pub(crate) committed: Option<LogId>,
-    /// Whether `committed` changed since it was last written.
+    /// Whether `committed` changed since it was last written to the WAL.
     pub(crate) committed_dirty: bool,
     /// The id of the log entry just before the first one in `slots`, if it is known.
     base: Option<LogId>,
     /// The log index of `slots[0]`.
     first_index: u64,
     pub(crate) slots: VecDeque<EntrySlot>,
-    /// A description of the corruption if a record of unknown content was lost, which makes all of
-    /// the group's state untrustworthy.
+    /// A description of the corruption if a WAL record of unknown content was lost, which makes all
+    /// of the Raft group's log state untrustworthy.
     pub(crate) suspect_reason: Option<Arc<str>>,
     /// Describes the corruption that caused the loss of an entry.
     pub(crate) loss_reason: Option<Arc<str>>,
@@ -72,13 +72,13 @@ impl GroupLog {
     /// Returns the id of the last entry, or of the last purged one if no entry remains.
     pub(crate) fn last_log_id(&self) -> Option<LogId> {
         match self.slots.back() {
-            Some(slot) => Some(LogId { term: slot.term, index: self.end_index() - 1 }),
+            Some(slot) => Some(LogId { term: slot.term, index: self.log_index_after_retained_entries() - 1 }),
             None => self.base,
         }
     }
 
-    /// Returns the index after the last entry in `slots`.
-    pub(crate) fn end_index(&self) -> u64 {
+    /// Returns the log index that follows the last retained entry.
+    pub(crate) fn log_index_after_retained_entries(&self) -> u64 {
         self.first_index + self.slots.len() as u64
     }
 
@@ -89,15 +89,15 @@ impl GroupLog {
 
     /// Returns the highest index at which an append may start: one above the last entry. `None`
     /// means that any index is allowed.
-    pub(crate) fn next_index(&self) -> Option<u64> {
+    pub(crate) fn next_log_index(&self) -> Option<u64> {
         self.last_log_id().map(|last| last.index + 1)
     }
 
-    pub(crate) fn entry_slot(&self, index: u64) -> Option<&EntrySlot> {
+    pub(crate) fn log_entry_at(&self, index: u64) -> Option<&EntrySlot> {
         self.slots.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
-    pub(crate) fn entry_slot_mut(&mut self, index: u64) -> Option<&mut EntrySlot> {
+    pub(crate) fn log_entry_at_mut(&mut self, index: u64) -> Option<&mut EntrySlot> {
         self.slots.get_mut(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
@@ -106,8 +106,8 @@ impl GroupLog {
         let keep = from.saturating_sub(self.first_index).min(self.slots.len() as u64);
         self.slots.truncate(keep as usize);
         if self.slots.is_empty() && self.base.is_some_and(|base| base.index >= from) {
-            // The truncation falls within entries that are missing or purged, so `base` must move
-            // back. Missing entries before `from` stay missing.
+            // The truncation falls within entries that are missing or purged, so `base` (the entry
+            // before the retained ones) must move back. Missing entries before `from` stay missing.
             self.base = match self.purged {
                 Some(purged) if purged.index >= from => None,
                 Some(purged) if purged.index + 1 == from => Some(purged),
@@ -124,8 +124,8 @@ impl GroupLog {
 
     /// Appends an entry after dropping all entries at and after its index. The caller must have
     /// ruled out a hole.
-    pub(crate) fn push(&mut self, index: u64, slot: EntrySlot) {
-        if index < self.end_index() {
+    pub(crate) fn append_log_entry(&mut self, index: u64, slot: EntrySlot) {
+        if index < self.log_index_after_retained_entries() {
             self.truncate(index);
         }
         if self.slots.is_empty() {
@@ -135,16 +135,16 @@ impl GroupLog {
     }
 
     /// Appends an entry that was read from disk. Entries missing before it are marked as lost.
-    pub(crate) fn push_recovered(&mut self, index: u64, slot: EntrySlot, gap_reason: &Arc<str>) {
+    pub(crate) fn append_recovered_log_entry(&mut self, index: u64, slot: EntrySlot, gap_reason: &Arc<str>) {
         if self.purged.is_some_and(|purged| index <= purged.index) {
             return;
         }
-        if let Some(next) = self.next_index()
+        if let Some(next) = self.next_log_index()
             && index > next
         {
             self.mark_entries_lost(next, index, gap_reason);
         }
-        self.push(index, slot);
+        self.append_log_entry(index, slot);
     }
 
     /// Records that the entries `from..to` existed and are lost.
@@ -159,7 +159,7 @@ impl GroupLog {
         for index in from..to {
             let lost =
                 EntrySlot { append_id: 0, term: 0, tag: 0, len: 0, status: EntryStatus::Lost, bytes: None };
-            self.push(index, lost);
+            self.append_log_entry(index, lost);
         }
     }
 
@@ -180,14 +180,14 @@ impl GroupLog {
             self.base = Some(upto);
         }
 
-        if self.loss_reason.is_some() && self.first_lost_index().is_none() {
+        if self.loss_reason.is_some() && self.first_lost_log_index().is_none() {
             self.loss_reason = None;
         }
     }
 
-    /// Applies this group's row of a group table. Entries that the row implies but that were not
-    /// found are marked as lost.
-    pub(crate) fn apply_table_row(&mut self, row: &TableRow, gap_reason: &Arc<str>) {
+    /// Applies the Raft group's persisted state in `row`: its vote and its purged, committed and
+    /// last log ids. Entries that these imply but that were not found are marked as lost.
+    pub(crate) fn apply_persisted_group_state(&mut self, row: &TableRow, gap_reason: &Arc<str>) {
         self.vote = row.vote;
         self.committed = row.committed;
         if let Some(purged) = row.purged {
@@ -204,25 +204,26 @@ impl GroupLog {
                     self.base = Some(last);
                     self.loss_reason.get_or_insert_with(|| Arc::clone(gap_reason));
                 } else if is_missing_entries {
-                    let from = self.end_index();
+                    let from = self.log_index_after_retained_entries();
                     self.mark_entries_lost(from, last.index + 1, gap_reason);
                 }
             }
         }
 
         self.suspect_reason = None;
-        if self.first_lost_index().is_none() {
+        if self.first_lost_log_index().is_none() {
             self.loss_reason = None;
         }
     }
 
-    /// Returns this group's row for the group table.
-    pub(crate) fn to_table_row(&self) -> TableRow {
+    /// Returns the Raft group's state to persist in the WAL: its vote and its purged, committed and
+    /// last log ids.
+    pub(crate) fn to_persisted_group_state(&self) -> TableRow {
         TableRow { vote: self.vote, purged: self.purged, committed: self.committed, last: self.last_log_id() }
     }
 
     /// Returns the index of the first entry that is missing or corrupt and not purged.
-    pub(crate) fn first_lost_index(&self) -> Option<u64> {
+    pub(crate) fn first_lost_log_index(&self) -> Option<u64> {
         // `base`, the entry before the retained ones, should be the last purged entry. If it is
         // later, the entries in between are missing.
         let purged = self.purged.map(|purged| purged.index);
@@ -233,10 +234,10 @@ impl GroupLog {
         Some(self.first_index + position as u64)
     }
 
-    /// Truncates the group to its intact entries, so that it can be used again. Returns the first
-    /// discarded index.
-    pub(crate) fn truncate_to_intact(&mut self) -> Option<u64> {
-        let lost = self.first_lost_index();
+    /// Truncates the Raft group's log to its intact entries, so that it can be used again. Returns
+    /// the first discarded index.
+    pub(crate) fn truncate_log_to_intact_entries(&mut self) -> Option<u64> {
+        let lost = self.first_lost_log_index();
         if let Some(lost) = lost {
             if lost < self.first_index {
                 self.slots.clear();
@@ -250,8 +251,8 @@ impl GroupLog {
             }
         }
 
-        // If a record of unknown content was lost, a vote from an earlier term than the group's
-        // entries may be outdated, and is discarded.
+        // If a WAL record of unknown content was lost, a vote from an earlier term than the Raft
+        // group's entries may be outdated, and is discarded.
         let highest_term = self.slots.iter().map(|slot| slot.term).max().max(self.purged.map(|p| p.term));
         if self.suspect_reason.is_some()
             && let Some(term) = highest_term
@@ -265,8 +266,8 @@ impl GroupLog {
         lost
     }
 
-    /// Fails if any part of the group is corrupt.
-    pub(crate) fn check_intact(&self, group: GroupId) -> Result<(), LogError> {
+    /// Fails if any of the Raft group's WAL records is corrupt or missing.
+    pub(crate) fn ensure_log_not_corrupt(&self, group: GroupId) -> Result<(), LogError> {
         if let Some(reason) = &self.suspect_reason {
             let at = "an unknown record".to_owned();
             return Err(LogError::Corrupt { group, at, what: Arc::clone(reason) });
@@ -274,7 +275,7 @@ impl GroupLog {
         if self.loss_reason.is_none() {
             return Ok(());
         }
-        let Some(index) = self.first_lost_index() else { return Ok(()) };
+        let Some(index) = self.first_lost_log_index() else { return Ok(()) };
         let reason = self.loss_reason.clone().unwrap_or_else(|| "entries are missing".into());
         Err(LogError::Corrupt { group, at: format!("entry {index}"), what: reason })
     }

@@ -30,8 +30,8 @@ pub(crate) struct Writer {
     next_lsn: u64,
     last_group: GroupId,
     spare: Option<(u64, Arc<dyn LogFile>)>,
-    /// The state of each group on disk. The shared in-memory state may be ahead of it by the queued
-    /// records.
+    /// The log state of each Raft group as written to disk. The shared in-memory state may be ahead
+    /// of it by the queued records.
     table_rows: HashMap<GroupId, TableRow>,
     buffer: Vec<u8>,
 }
@@ -44,11 +44,11 @@ pub(crate) fn open_wal(
     registry: &mut Registry,
 ) -> Result<(Arc<Shared>, Writer), LogError> {
     let scanned = scan::scan_segments(&*files, false)?;
-    open_from_scan(files, config, clock, registry, scanned, 1)
+    open_wal_from_scan(files, config, clock, registry, scanned, 1)
 }
 
 /// Prepares for writing after the tail of `scanned`, or in segment `first_seq` if it has no tail.
-pub(crate) fn open_from_scan(
+pub(crate) fn open_wal_from_scan(
     files: Arc<dyn LogFiles>,
     mut config: LogConfig,
     clock: Arc<dyn Clock>,
@@ -62,7 +62,7 @@ pub(crate) fn open_from_scan(
     #[cfg(feature = "seeded_bugs")]
     if config.seeded_bug == Some(super::SeededBug::CutAtDamage) {
         scanned.groups.values_mut().for_each(|group| {
-            group.truncate_to_intact();
+            group.truncate_log_to_intact_entries();
         });
     }
 
@@ -76,7 +76,8 @@ pub(crate) fn open_from_scan(
             .map_err(LogError::map_io_error(&dir_name, "remove unused segment"))?;
     }
 
-    let table_rows = scanned.groups.iter().map(|(id, group)| (*id, group.to_table_row())).collect();
+    let table_rows =
+        scanned.groups.iter().map(|(id, group)| (*id, group.to_persisted_group_state())).collect();
     let state = State {
         groups: std::mem::take(&mut scanned.groups),
         segments: std::mem::take(&mut scanned.segments),
@@ -201,30 +202,30 @@ impl Writer {
         let closing = {
             let mut state = shared.state.lock();
             if state.abandoned {
-                let (unwritten, barriers) = state.drain_waiters();
+                let (unwritten, barriers) = state.take_queued_records_and_barriers();
                 state.closed = true;
                 drop(state);
-                run_callbacks(unwritten, &Err(LogError::Closed));
+                run_flush_callbacks(unwritten, &Err(LogError::Closed));
                 barriers.into_iter().for_each(|waiter| waiter(Err(LogError::Closed)));
                 return false;
             }
-            take_batch(&mut state, &mut batch, shared.config.batch_bytes);
+            take_batch_of_queued_records(&mut state, &mut batch, shared.config.batch_bytes);
             state.closing && state.queue.is_empty()
         };
 
         #[cfg(feature = "seeded_bugs")]
-        acknowledge_early(shared, &mut batch);
+        inject_early_acknowledgement_bug(shared, &mut batch);
         if let Err(error) = self.write_batch(shared, &mut batch) {
             self.fail_permanently(shared, batch, &error);
             return false;
         }
 
-        let n_removals = batch.iter().filter(|op| is_removal_record(op)).count();
-        // Records of commit indexes are not counted, because they were added to the batch without
-        // being queued.
+        let n_removals = batch.iter().filter(|op| removes_log_entries(op)).count();
+        // WAL records of commit indexes do not count as flushed queue records, because they were
+        // added to the batch without being queued.
         let records = batch.iter().filter(|op| op.kind != Kind::Committed).count();
-        run_callbacks(batch.drain(..), &Ok(()));
-        let barriers = shared.state.lock().advance_flushed_count(records);
+        run_flush_callbacks(batch.drain(..), &Ok(()));
+        let barriers = shared.state.lock().mark_records_durable(records);
         barriers.into_iter().for_each(|waiter| waiter(Ok(())));
 
         if n_removals > 0 {
@@ -234,14 +235,14 @@ impl Writer {
         self.preallocate_next_segment(shared);
         self.update_space_stats(shared);
         if closing {
-            self.write_final_group_table(shared);
+            self.write_group_table_and_close(shared);
         }
         !closing
     }
 
-    /// Finishes a clean shutdown by writing the group table, which proves that all earlier records
-    /// were fsynced.
-    fn write_final_group_table(&mut self, shared: &Shared) {
+    /// Finishes a clean shutdown by writing the group table (the log state of every Raft group),
+    /// which proves that all earlier WAL records were fsynced.
+    fn write_group_table_and_close(&mut self, shared: &Shared) {
         let result = self.write_group_table_if_possible(shared);
         let mut state = shared.state.lock();
         state.closed = true;
@@ -260,12 +261,12 @@ impl Writer {
             let mut state = shared.state.lock();
             state.fatal_error = Some(failed.clone());
             state.available_bytes = 0;
-            state.drain_waiters()
+            state.take_queued_records_and_barriers()
         };
 
         shared.metrics.failed.set(1);
-        run_callbacks(batch, &Err(failed.clone()));
-        run_callbacks(unwritten, &Err(failed.clone()));
+        run_flush_callbacks(batch, &Err(failed.clone()));
+        run_flush_callbacks(unwritten, &Err(failed.clone()));
         barriers.into_iter().for_each(|waiter| waiter(Err(failed.clone())));
     }
 
@@ -300,7 +301,7 @@ impl Writer {
                 batch_lsn,
                 &mut buffer,
             );
-            self.update_table_row(record);
+            self.apply_record_to_group_state(record);
         }
 
         let should_sync = self.sync_needed(shared, batch);
@@ -318,7 +319,7 @@ impl Writer {
         let mut state = shared.state.lock();
         for (record, position) in batch.iter().zip(positions) {
             if record.kind == Kind::Entry {
-                state.mark_entry_stored(record, position, shared.config.cache_bytes);
+                state.mark_log_entry_stored(record, position, shared.config.cache_bytes);
             }
         }
         Ok(())
@@ -396,8 +397,9 @@ impl Writer {
         self.last_group = group;
     }
 
-    /// Applies a written record to its group's row, so that the next group table includes it.
-    fn update_table_row(&mut self, record: &PendingRecord) {
+    /// Applies a written WAL record to the log state of its Raft group, so that the next table of
+    /// all groups' states includes it.
+    fn apply_record_to_group_state(&mut self, record: &PendingRecord) {
         if record.kind == Kind::Forget {
             self.table_rows.remove(&record.group);
             return;
@@ -473,13 +475,13 @@ impl Writer {
         record::encode_group_table(&rows)
     }
 
-    /// Writes the group table in the middle of a segment, which proves that all earlier records
-    /// were fsynced. Skipped if it does not fit, or while a group is corrupt, because the table
-    /// would declare that group intact.
+    /// Writes the group table (the log state of every Raft group) in the middle of a segment, which
+    /// proves that all earlier records were fsynced. Skipped if it does not fit, or while a group
+    /// is corrupt, because the table would declare that group intact.
     fn write_group_table_if_possible(&mut self, shared: &Shared) -> Result<(), LogError> {
         let has_corrupt_group = {
             let state = shared.state.lock();
-            state.groups.iter().any(|(id, group)| group.check_intact(*id).is_err())
+            state.groups.iter().any(|(id, group)| group.ensure_log_not_corrupt(*id).is_err())
         };
         let table = self.encode_group_table_body();
         let size = record_len(table.len() as u32) + RECORD_HEADER_LEN as u64;
@@ -520,8 +522,10 @@ impl Writer {
     fn remove_unneeded_segments(&mut self, shared: &Shared) {
         let unneeded: Vec<u64> = {
             let state = shared.state.lock();
-            // The old segments of a corrupt group are kept for salvage.
-            let has_corrupt_group = state.groups.iter().any(|(id, group)| group.check_intact(*id).is_err());
+            // While the log of a Raft group is corrupt, the old WAL segments are kept, so that its
+            // entries can be salvaged.
+            let has_corrupt_group =
+                state.groups.iter().any(|(id, group)| group.ensure_log_not_corrupt(*id).is_err());
             if state.pending_removals > 0 || has_corrupt_group {
                 return;
             }
@@ -545,13 +549,13 @@ impl Writer {
     }
 }
 
-fn is_removal_record(record: &PendingRecord) -> bool {
+fn removes_log_entries(record: &PendingRecord) -> bool {
     matches!(record.kind, Kind::Purge | Kind::Truncate | Kind::Forget)
 }
 
 /// Moves queued records, up to `limit` bytes, into `batch`. If that empties the queue, also adds a
 /// record for each commit index that changed.
-fn take_batch(state: &mut State, batch: &mut Vec<PendingRecord>, limit: usize) {
+fn take_batch_of_queued_records(state: &mut State, batch: &mut Vec<PendingRecord>, limit: usize) {
     let mut bytes = 0;
     while let Some(record) = state.queue.front() {
         bytes += record.body.len() + RECORD_HEADER_LEN;
@@ -576,7 +580,7 @@ fn take_batch(state: &mut State, batch: &mut Vec<PendingRecord>, limit: usize) {
 
 /// Implements the seeded bug that acknowledges entries before they are written.
 #[cfg(feature = "seeded_bugs")]
-fn acknowledge_early(shared: &Shared, batch: &mut [PendingRecord]) {
+fn inject_early_acknowledgement_bug(shared: &Shared, batch: &mut [PendingRecord]) {
     if shared.config.seeded_bug == Some(super::SeededBug::EarlyFlushed) {
         for record in batch.iter_mut().filter(|record| record.kind == Kind::Entry) {
             if let Some(on_flushed) = record.on_flushed.take() {
@@ -586,7 +590,7 @@ fn acknowledge_early(shared: &Shared, batch: &mut [PendingRecord]) {
     }
 }
 
-fn run_callbacks(records: impl IntoIterator<Item = PendingRecord>, result: &Result<(), LogError>) {
+fn run_flush_callbacks(records: impl IntoIterator<Item = PendingRecord>, result: &Result<(), LogError>) {
     for record in records {
         if let Some(on_flushed) = record.on_flushed {
             on_flushed(result.clone());

@@ -13,7 +13,7 @@ use super::{MAX_ROWS, MAX_SERIES, PageError, PageMeta, presence};
 /// The samples of one series for a page.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SeriesInput<'a> {
-    /// The series' slot in its source.
+    /// The series' slot: its index among the series of its target.
     pub slot: u32,
     /// The sample timestamps in ms. They must be strictly ascending and not empty.
     pub timestamps: &'a [i64],
@@ -32,9 +32,9 @@ pub struct PageSummary {
     pub min_time: i64,
     /// The newest timestamp in the page, in ms.
     pub max_time: i64,
-    /// The lowest slot of any series in the page.
+    /// The lowest slot (index among a target's series) in the page.
     pub first_slot: u32,
-    /// The highest slot of any series in the page.
+    /// The highest slot (index among a target's series) in the page.
     pub last_slot: u32,
     /// The number of series in the page.
     pub series: usize,
@@ -70,7 +70,7 @@ impl PageBuilder {
     pub fn new() -> Self {
         Self {
             encoder: Encoder::new(),
-            meta: PageMeta::in_order(model::LogIndex(0)),
+            meta: PageMeta::for_in_order_samples(model::LogIndex(0)),
             timestamp_columns: Vec::new(),
             n_columns: 0,
             series: Vec::new(),
@@ -102,10 +102,11 @@ impl PageBuilder {
         self.series.is_empty()
     }
 
-    /// Adds a series. Slots must come in ascending order, at most [`MAX_SERIES`] of them, with at
-    /// most [`MAX_ROWS`] rows each. On an error the page is unchanged.
+    /// Adds a series to the page. Series must come in ascending order of `slot`, at most
+    /// [`MAX_SERIES`] of them, with at most [`MAX_ROWS`] samples each. On an error the page is
+    /// unchanged.
     pub fn add_series(&mut self, input: &SeriesInput<'_>) -> Result<(), PageError> {
-        if let Some(what) = self.find_input_violation(input) {
+        if let Some(what) = self.invalid_series_input_reason(input) {
             return Err(PageError::Input { slot: input.slot, what });
         }
 
@@ -118,7 +119,7 @@ impl PageBuilder {
             self.encoder.encode_values(input.values, &mut self.body);
             self.deduplicate_values(rows, start);
         } else {
-            self.append_values_and_extras(input, flags);
+            self.append_values_histograms_and_start_timestamps(input, flags);
         }
 
         let column = self.intern_timestamp_column(input.timestamps);
@@ -132,7 +133,7 @@ impl PageBuilder {
         Ok(())
     }
 
-    fn find_input_violation(&self, input: &SeriesInput<'_>) -> Option<&'static str> {
+    fn invalid_series_input_reason(&self, input: &SeriesInput<'_>) -> Option<&'static str> {
         let rows = input.timestamps.len();
         let histograms_ascend = input.histograms.is_sorted_by(|a, b| a.0 < b.0);
         let histograms_in_range = input.histograms.last().is_none_or(|(at, _)| (*at as usize) < rows);
@@ -175,7 +176,7 @@ impl PageBuilder {
 
     /// Appends a series' float values, histograms and start timestamps to the page body, each
     /// prefixed with its length.
-    fn append_values_and_extras(&mut self, input: &SeriesInput<'_>, flags: u8) {
+    fn append_values_histograms_and_start_timestamps(&mut self, input: &SeriesInput<'_>, flags: u8) {
         self.floats.clear();
         self.floats.extend_from_slice(input.values);
         for (row, _) in input.histograms {
@@ -213,7 +214,7 @@ impl PageBuilder {
     /// Returns the number of the page's timestamp column that equals `timestamps`, and adds the
     /// column if it is new.
     fn intern_timestamp_column(&mut self, timestamps: &[i64]) -> usize {
-        // Search from the newest timestamp column, because adjacent slots mostly have the same
+        // Search from the newest timestamp column, because adjacent series mostly have the same
         // timestamps.
         let existing =
             self.timestamp_columns[..self.n_columns].iter().rposition(|column| column[..] == *timestamps);
@@ -229,7 +230,7 @@ impl PageBuilder {
     }
 
     /// Appends the page to `out`. Fails only when no series was added.
-    pub fn finish(&mut self, out: &mut Vec<u8>) -> Result<PageSummary, PageError> {
+    pub fn finish_page(&mut self, out: &mut Vec<u8>) -> Result<PageSummary, PageError> {
         let (Some(first), Some(last)) = (self.series.first(), self.series.last()) else {
             return Err(PageError::Format("number of series"));
         };
@@ -251,7 +252,11 @@ impl PageBuilder {
         for i in order {
             let mut bytes = Vec::new();
             let superset = kept.iter().position(|k| {
-                presence::encode_presence(&self.timestamp_columns[*k], &self.timestamp_columns[i], &mut bytes)
+                presence::encode_timestamp_subset(
+                    &self.timestamp_columns[*k],
+                    &self.timestamp_columns[i],
+                    &mut bytes,
+                )
             });
             let column = superset.unwrap_or_else(|| {
                 kept.push(i);

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use super::format::{PRESENCE, PageTable, Reader, SAME_AS};
 use super::{MAX_SERIES, PageError, PageReader, presence};
 
-/// Returns the bit for `slot` in a 64-bit bitmap of the slots of one page.
-pub(crate) fn slot_bit(slot: u32) -> u64 {
+/// Returns the bit that stands for a series in a storage page's 64-bit series bitmap. `slot` is the
+/// index of the series in its scrape source.
+pub(crate) fn series_slot_bitmask(slot: u32) -> u64 {
     1 << (slot as usize % MAX_SERIES)
 }
 
@@ -17,16 +18,16 @@ fn positions_of_set_bits(bits: u64) -> impl Iterator<Item = usize> {
 }
 
 impl<B: AsRef<[u8]>> PageReader<B> {
-    /// Returns an excerpt of the page: a copy with only the series whose [`slot_bit`] is in
-    /// `slots`, and those whose values they share. It keeps the time range of the whole page, and
-    /// its bytes are not in the stored page format.
+    /// Returns an excerpt of the storage page: a copy with only the series whose
+    /// [`series_slot_bitmask`] is in `slots`, and those whose values they share. It keeps the time
+    /// range of the whole page, and its bytes are not in the stored page format.
     pub(crate) fn copy_selected_series(&self, slots: u64) -> Result<PageReader<Arc<[u8]>>, PageError> {
         let entries = &self.table.series;
-        // A page covers one aligned group of 64 slots, so any of its series gives the group's first
-        // slot.
+        // A storage page covers one aligned group of 64 series indexes (slots), so any of its
+        // series gives the group's first index.
         let first_slot = entries.first().map_or(0, |entry| entry.slot - entry.slot % MAX_SERIES as u32);
-        let found =
-            positions_of_set_bits(slots).filter_map(|bit| self.position_of_slot(first_slot + bit as u32));
+        let found = positions_of_set_bits(slots)
+            .filter_map(|bit| self.series_position_of_slot(first_slot + bit as u32));
         let wanted = found.fold(0, |bits, index| bits | 1 << index);
         let mut kept = wanted;
         for index in positions_of_set_bits(wanted) {
@@ -40,7 +41,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
 
         for index in positions_of_set_bits(kept) {
             let packed = entries[index];
-            let entry = packed.to_series_entry();
+            let entry = packed.unpack_entry();
             if columns[entry.column].len == 0 {
                 let column = self.table.columns[entry.column];
                 (columns[entry.column].start, columns[entry.column].len) = (bytes.len(), column.len);
@@ -61,12 +62,12 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     /// If the series at position `index` refers to the values of another series, returns the byte
     /// offset of that reference and the other series' position.
     fn find_shared_values_reference(&self, index: usize) -> Result<Option<(usize, usize)>, PageError> {
-        let entry = &self.table.series[index].to_series_entry();
+        let entry = &self.table.series[index].unpack_entry();
         let mut reader = Reader { bytes: self.series_bytes(entry), offset: 0 };
         if entry.flags & PRESENCE != 0 {
-            presence::skip_presence(&mut reader, self.table.columns[entry.column].rows)?;
+            presence::skip_timestamp_subset(&mut reader, self.table.columns[entry.column].rows)?;
         }
-        match *reader.read_values(entry)? {
+        match *reader.read_encoded_sample_values(entry)? {
             [SAME_AS, target] if usize::from(target) < index => Ok(Some((reader.offset - 1, target.into()))),
             [SAME_AS, _] => Err(PageError::Format("reference to another series")),
             _ => Ok(None),

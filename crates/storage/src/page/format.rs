@@ -14,20 +14,21 @@ pub(super) const CHECKSUM_LEN: usize = 4;
 
 const OUT_OF_ORDER: u8 = 1;
 
-/// The flag of a series whose slot does not directly follow that of the previous series in the
-/// page.
+/// The flag of a series whose slot (index among its target's series) does not directly follow that
+/// of the previous series in the page.
 const GAP: u8 = 1;
 /// The flag of a series that uses a timestamp column other than the first.
 const COLUMN: u8 = 2;
-/// The flag of a series that has no sample at some timestamps of its column.
+/// The flag of a series that has no sample at some timestamps of the page's timestamp column that
+/// it uses.
 pub(super) const PRESENCE: u8 = 4;
 /// The flag of a series that has native histograms.
 pub(super) const HISTOGRAMS: u8 = 8;
 /// The flag of a series that has start timestamps.
 pub(super) const STARTS: u8 = 16;
 const ALL_FLAGS: u8 = 31;
-/// The flags of the parts that follow the values. If a series has any, the length of its values is
-/// written too.
+/// The flags of the optional data after a series' float values: histograms and start timestamps. If
+/// a series has either, the length of its values is written too.
 pub(super) const EXTRA_PARTS: u8 = HISTOGRAMS | STARTS;
 
 /// The encoding tag of a series whose values equal those of an earlier series in the page. It is
@@ -42,7 +43,8 @@ pub(super) struct ColumnEntry {
     pub(super) len: usize,
 }
 
-/// The slot, flags, row count and byte range of one series, as listed in a page's table.
+/// The slot (index among its target's series), flags, sample count and byte range of one series, as
+/// listed in a page's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SeriesEntry {
     pub(super) slot: u32,
@@ -77,7 +79,7 @@ impl PackedEntry {
         Self { start: start as u32, ..self }
     }
 
-    pub(super) fn to_series_entry(&self) -> SeriesEntry {
+    pub(super) fn unpack_entry(&self) -> SeriesEntry {
         let Self { slot, flags, column, rows, start, len } = *self;
         SeriesEntry {
             slot,
@@ -142,7 +144,8 @@ impl PageTable {
 }
 
 impl PageTable<PackedEntry> {
-    /// Reads version, checksum and tables of a page and checks that its parts fill it exactly.
+    /// Decodes the version, checksum and tables of a page, and checks that the byte ranges in the
+    /// tables fill the page exactly.
     pub(super) fn decode(page: &[u8]) -> Result<Self, PageError> {
         let version = *page.first().ok_or(PageError::Format("length"))?;
         if version != VERSION {
@@ -233,10 +236,10 @@ impl PageTable<PackedEntry> {
     }
 }
 
-/// The fast path for decoding typical series entries, which have the next slot, every row of the
-/// first column, and a length of one or two bytes. Sets slot and length of the leading `entries` of
-/// that form and returns their number. Not inlined, because its variables would then not stay in
-/// registers.
+/// The fast path for decoding typical entries of a page's series table: no gap in `slot`, a sample
+/// at every timestamp of the first column, and a length of one or two bytes. Sets `slot` and `len`
+/// of the leading `entries` of that form and returns their number. Not inlined, because its
+/// variables would then not stay in registers.
 #[inline(never)]
 fn read_series_entries_fast_path(
     reader: &mut Reader<'_>,

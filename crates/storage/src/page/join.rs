@@ -1,5 +1,5 @@
-//! Merges the samples of one series from several parts (pages, open rows) into one ascending
-//! sequence. Among duplicates, **the first value wins**.
+//! Merges the samples of one series from several inputs (stored pages, in-memory rows) into one
+//! ascending sequence. Among duplicates, **the first value wins**.
 
 use std::borrow::Borrow;
 
@@ -16,27 +16,29 @@ use model::seam::SeriesData;
 pub struct Precedence {
     /// Whether the sample arrived out of order.
     pub is_out_of_order: bool,
-    /// The log index at which the sample's page was sealed, or at which its out-of-order row was
-    /// written.
+    /// The Raft log index at which the sample's storage page was sealed or, for an out-of-order
+    /// sample, at which it was written.
     pub sequence: LogIndex,
 }
 
 impl Precedence {
-    /// Returns the precedence of in-order rows.
-    pub fn in_order(sequence: LogIndex) -> Self {
+    /// Returns the precedence of in-order samples, which win over out-of-order samples at the same
+    /// timestamp.
+    pub fn for_in_order_samples(sequence: LogIndex) -> Self {
         Self { is_out_of_order: false, sequence }
     }
 
-    /// Returns the precedence of out-of-order rows.
-    pub fn out_of_order(sequence: LogIndex) -> Self {
+    /// Returns the precedence of out-of-order samples, which lose to in-order samples at the same
+    /// timestamp.
+    pub fn for_out_of_order_samples(sequence: LogIndex) -> Self {
         Self { is_out_of_order: true, sequence }
     }
 }
 
-/// Replaces the samples of `out` (not its labels) with those of `parts`, ascending and with each
-/// timestamp once. Each part must be ascending. Between parts of equal precedence, the earlier one
-/// in the list wins.
-pub fn merge_series_parts<D: Borrow<SeriesData>>(parts: &[(Precedence, D)], out: &mut SeriesData) {
+/// Replaces the samples of `out` (not its labels) with the merged sample lists in `parts`,
+/// ascending and with each timestamp once. Each list must be ascending. Between lists of equal
+/// precedence, the earlier one wins.
+pub fn merge_samples_by_precedence<D: Borrow<SeriesData>>(parts: &[(Precedence, D)], out: &mut SeriesData) {
     out.timestamps.clear();
     out.values.clear();
     out.histograms.clear();
@@ -58,8 +60,8 @@ pub fn merge_series_parts<D: Borrow<SeriesData>>(parts: &[(Precedence, D)], out:
         return;
     }
 
-    // The parts overlap, so sort all samples by (timestamp, precedence) and keep the first of each
-    // timestamp. Uninterrupted runs from one part are copied in bulk.
+    // The sample lists overlap in time, so sort all samples by (timestamp, precedence) and keep the
+    // first of each timestamp. Uninterrupted runs from one list are copied in bulk.
     parts.sort_by_key(|(precedence, _)| *precedence);
     let mut order: Vec<(i64, u32, u32)> =
         Vec::with_capacity(parts.iter().map(|(_, p)| p.timestamps.len()).sum());
@@ -74,7 +76,7 @@ pub fn merge_series_parts<D: Borrow<SeriesData>>(parts: &[(Precedence, D)], out:
     }
 }
 
-/// Appends `len` samples of `part` from `start` on.
+/// Appends `len` samples of `part` to `out`, beginning at index `start`.
 fn append_samples(part: &SeriesData, start: usize, len: usize, out: &mut SeriesData) {
     let old_len = out.timestamps.len();
     let end = start + len;

@@ -1,5 +1,5 @@
-//! Compacts consecutive pages of the same slots into larger pages, losslessly and without
-//! duplicates.
+//! Compacts consecutive storage pages that hold the same series (slots) into larger pages,
+//! losslessly and without duplicates.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,15 @@ use model::seam::SeriesData;
 
 use super::{
     MAX_ROWS, MAX_SERIES, PageBuilder, PageError, PageMeta, PageReader, PageScratch, PageSummary, Precedence,
-    SeriesInput, merge_series_parts,
+    SeriesInput, merge_samples_by_precedence,
 };
 
-/// Samples of a slot that compaction drops because they are deleted or past retention.
+/// Samples of one series that compaction drops because they are deleted or past retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mask {
-    /// The slot whose samples are dropped.
+    /// The slot of the series whose samples are dropped.
     pub slot: u32,
-    /// The time range in which the slot's samples are dropped.
+    /// The time range in which the series' samples are dropped.
     pub range: TimeRange,
 }
 
@@ -41,14 +41,14 @@ pub fn compact_pages<B: AsRef<[u8]>>(
     target_rows: usize,
     mut emit: impl FnMut(Vec<u8>, PageSummary),
 ) -> Result<(), PageError> {
-    let metas = || inputs.iter().map(|input| input.page.meta());
+    let metas = || inputs.iter().map(|input| input.page.page_metadata());
     let (Some(sequence), Some(last_sequence)) =
         (metas().map(|m| m.sequence).min(), metas().map(|m| m.last_sequence).max())
     else {
         return Ok(());
     };
     let meta = PageMeta { sequence, last_sequence, is_out_of_order: metas().all(|m| m.is_out_of_order) };
-    let series = read_and_join_inputs(inputs)?;
+    let series = read_and_merge_input_pages(inputs)?;
 
     let longest = series.values().map(|s| s.data.timestamps.len()).max().unwrap_or(0);
     let target_rows = target_rows.clamp(1, MAX_ROWS);
@@ -66,10 +66,10 @@ pub fn compact_pages<B: AsRef<[u8]>>(
         while slots.peek().is_some() {
             builder.begin_page(meta);
             for (slot, series) in slots.by_ref().take(MAX_SERIES) {
-                series.add_to_page(*slot, after, until, &mut builder)?;
+                series.add_samples_to_page(*slot, after, until, &mut builder)?;
             }
             let mut page = Vec::new();
-            let summary = builder.finish(&mut page)?;
+            let summary = builder.finish_page(&mut page)?;
             emit(page, summary);
         }
         if until == i64::MAX {
@@ -98,7 +98,7 @@ impl MergedSeries {
         (timestamps.len() > rows).then(|| timestamps[rows - 1])
     }
 
-    fn add_to_page(
+    fn add_samples_to_page(
         &self,
         slot: u32,
         after: i64,
@@ -127,8 +127,8 @@ impl MergedSeries {
     }
 }
 
-/// Reads all inputs and joins the samples of each slot.
-fn read_and_join_inputs<B: AsRef<[u8]>>(
+/// Reads all input pages of a compaction and merges the samples of each series, keyed by its slot.
+fn read_and_merge_input_pages<B: AsRef<[u8]>>(
     inputs: &[MergeInput<'_, B>],
 ) -> Result<BTreeMap<u32, MergedSeries>, PageError> {
     let mut locations: BTreeMap<u32, Vec<(usize, usize)>> = BTreeMap::new();
@@ -145,15 +145,15 @@ fn read_and_join_inputs<B: AsRef<[u8]>>(
         for (input, index) in locations {
             let MergeInput { page, masks } = &inputs[input];
             let scratch = &mut scratches[input];
-            for range in unmasked_ranges(masks, slot) {
+            for range in retained_time_ranges(masks, slot) {
                 let mut part = SeriesData::default();
                 page.read_series(index, range, scratch, &mut part)?;
-                parts.push((page.meta().precedence(), part));
+                parts.push((page.page_metadata().duplicate_sample_precedence(), part));
             }
         }
 
         let mut series = MergedSeries::default();
-        merge_series_parts(&parts, &mut series.data);
+        merge_samples_by_precedence(&parts, &mut series.data);
         if !series.data.timestamps.is_empty() {
             merged.insert(slot, series);
         }
@@ -161,9 +161,9 @@ fn read_and_join_inputs<B: AsRef<[u8]>>(
     Ok(merged)
 }
 
-/// Returns the time ranges in which a slot's samples are kept, which are those that none of its
-/// `masks` covers.
-fn unmasked_ranges(masks: &[Mask], slot: u32) -> Vec<TimeRange> {
+/// Returns the time ranges in which compaction keeps the samples of the series in `slot`: those
+/// that none of its `masks` (ranges to drop) covers.
+fn retained_time_ranges(masks: &[Mask], slot: u32) -> Vec<TimeRange> {
     let mut ranges: Vec<TimeRange> = masks.iter().filter(|m| m.slot == slot).map(|m| m.range).collect();
     ranges.sort_by_key(|r| r.after);
 

@@ -1,5 +1,5 @@
-//! Pages: the chunks of up to 64 adjacent slots of one source over one time range, stored as one
-//! database value.
+//! Storage pages: the chunks of up to 64 adjacent series of one source (the series of one target)
+//! over one time range, stored as one database value.
 //!
 //! A page stores each distinct column of timestamps once. A series refers to a column and lists the
 //! rows that it lacks, if any. Reading one series decodes only its timestamp column (once per page)
@@ -31,8 +31,8 @@ mod read;
 mod tests;
 
 pub use build::{PageBuilder, PageSummary, SeriesInput};
-pub(crate) use excerpt::slot_bit;
-pub use join::{Precedence, merge_series_parts};
+pub(crate) use excerpt::series_slot_bitmask;
+pub use join::{Precedence, merge_samples_by_precedence};
 pub use merge::{Mask, MergeInput, compact_pages};
 pub(crate) use read::SharedPage;
 pub use read::{PageReader, PageScratch, PageSeries};
@@ -66,7 +66,7 @@ pub enum PageError {
     /// A column of a series cannot be decoded, although the checksum matches.
     #[error("page series of slot {slot}: {error}")]
     Series {
-        /// The slot of the series that cannot be decoded.
+        /// The slot (index among its target's series) of the series that cannot be decoded.
         slot: u32,
         /// The error from decoding the series' chunk.
         error: ChunkError,
@@ -82,40 +82,40 @@ pub enum PageError {
     /// The caller's series cannot be put into a page.
     #[error("series of slot {slot} cannot be put into a page: {what}")]
     Input {
-        /// The slot of the series that was rejected.
+        /// The slot (index among its target's series) of the series that was rejected.
         slot: u32,
         /// The requirement that the series violates.
         what: &'static str,
     },
 }
 
-/// The properties that apply to all samples of a page.
+/// The properties that apply to all samples of a storage page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageMeta {
-    /// The log index at which the page was sealed. For a compacted page, the lowest one of its
-    /// inputs.
+    /// The Raft log index at which the storage page was sealed (built from the head). For a
+    /// compacted page, the lowest one of its inputs.
     pub sequence: LogIndex,
     /// For a compacted page, the highest log index of its inputs. Otherwise equal to `sequence`.
     pub last_sequence: LogIndex,
-    /// Whether the page holds out-of-order rows: samples that arrived when their slot already had a
-    /// newer one.
+    /// Whether the page holds out-of-order samples: those that arrived when their series already
+    /// had a newer one.
     pub is_out_of_order: bool,
 }
 
 impl PageMeta {
     /// Returns the metadata for a page of in-order rows, sealed at `sequence`.
-    pub fn in_order(sequence: LogIndex) -> Self {
+    pub fn for_in_order_samples(sequence: LogIndex) -> Self {
         Self { sequence, last_sequence: sequence, is_out_of_order: false }
     }
 
     /// Returns the metadata for a page of out-of-order rows, sealed at `sequence`.
-    pub fn out_of_order(sequence: LogIndex) -> Self {
+    pub fn for_out_of_order_samples(sequence: LogIndex) -> Self {
         Self { sequence, last_sequence: sequence, is_out_of_order: true }
     }
 
     /// Returns the precedence of the page's samples, which decides between two samples at one
     /// timestamp.
-    pub fn precedence(&self) -> Precedence {
+    pub fn duplicate_sample_precedence(&self) -> Precedence {
         Precedence { is_out_of_order: self.is_out_of_order, sequence: self.sequence }
     }
 }

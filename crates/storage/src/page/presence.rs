@@ -1,5 +1,5 @@
-//! Encodes which rows of a column a series has, as the runs that it lacks or as one bit per row,
-//! whichever is shorter.
+//! Encodes which timestamps of a shared timestamp column a series has samples at: as the runs of
+//! rows that it lacks or as one bit per row, whichever is shorter.
 //!
 //! ```text
 //! number of missing runs varint (at least 1) | for each: rows present before it varint, its length - 1 varint
@@ -9,9 +9,10 @@
 use super::PageError;
 use super::format::{Reader, push_varint};
 
-/// Appends which timestamps of `column` are in `subset` (both ascending) and returns `true`.
-/// Returns `false` if `subset` is not contained in `column` or covers less than half of it.
-pub(super) fn encode_presence(column: &[i64], subset: &[i64], out: &mut Vec<u8>) -> bool {
+/// Appends to `out` an encoding of which timestamps of `column` are in `subset` (both ascending),
+/// and returns `true`. Returns `false` if `subset` is not contained in `column` or covers less than
+/// half of it.
+pub(super) fn encode_timestamp_subset(column: &[i64], subset: &[i64], out: &mut Vec<u8>) -> bool {
     if subset.is_empty() || subset.len() > column.len() || subset.len() * 2 < column.len() {
         return false;
     }
@@ -64,9 +65,9 @@ pub(super) fn encode_presence(column: &[i64], subset: &[i64], out: &mut Vec<u8>)
     true
 }
 
-/// Decodes the output of [`encode_presence`] for `column`, and appends the `rows` timestamps that
-/// are present to `out`.
-pub(super) fn decode_presence(
+/// Decodes the output of [`encode_timestamp_subset`] for `column`, and appends the `rows`
+/// timestamps of the subset to `out`.
+pub(super) fn decode_timestamp_subset(
     reader: &mut Reader<'_>,
     column: &[i64],
     rows: usize,
@@ -95,8 +96,8 @@ pub(super) fn decode_presence(
     if out.len() - start == rows { Ok(()) } else { Err(PageError::Format("number of rows")) }
 }
 
-/// Skips the output of [`encode_presence`] for a column of `rows` timestamps.
-pub(super) fn skip_presence(reader: &mut Reader<'_>, rows: usize) -> Result<(), PageError> {
+/// Skips the output of [`encode_timestamp_subset`] for a column of `rows` timestamps.
+pub(super) fn skip_timestamp_subset(reader: &mut Reader<'_>, rows: usize) -> Result<(), PageError> {
     let runs = reader.read_bounded_len(rows)?;
     if runs == 0 {
         reader.take_bytes(rows.div_ceil(8))?;
@@ -114,18 +115,18 @@ mod tests {
 
     fn assert_round_trip(column: &[i64], subset: &[i64]) -> Option<usize> {
         let mut bytes = Vec::new();
-        if !encode_presence(column, subset, &mut bytes) {
+        if !encode_timestamp_subset(column, subset, &mut bytes) {
             return None;
         }
 
         let mut out = Vec::new();
         let mut reader = Reader { bytes: &bytes, offset: 0 };
-        decode_presence(&mut reader, column, subset.len(), &mut out).unwrap();
+        decode_timestamp_subset(&mut reader, column, subset.len(), &mut out).unwrap();
         assert_eq!(out, subset);
         assert_eq!(reader.offset, bytes.len());
 
         reader.offset = 0;
-        skip_presence(&mut reader, column.len()).unwrap();
+        skip_timestamp_subset(&mut reader, column.len()).unwrap();
         assert_eq!(reader.offset, bytes.len());
         Some(bytes.len())
     }
@@ -154,7 +155,7 @@ mod tests {
         fn garbage_decodes_to_an_error_or_the_expected_row_count(bytes in prop::collection::vec(any::<u8>(), 0..40), rows in 0usize..100) {
             let column: Vec<i64> = (0..100).collect();
             let mut out = Vec::new();
-            if decode_presence(&mut Reader { bytes: &bytes, offset: 0 }, &column, rows, &mut out).is_ok() {
+            if decode_timestamp_subset(&mut Reader { bytes: &bytes, offset: 0 }, &column, rows, &mut out).is_ok() {
                 prop_assert_eq!(out.len(), rows);
             }
         }

@@ -13,7 +13,7 @@ use super::{MAX_SERIES, PageError, PageMeta, presence};
 /// The description of a series in a page's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageSeries {
-    /// The series' slot in its source.
+    /// The series' index (slot) among the series of its target.
     pub slot: u32,
     /// The number of the series' samples in the page.
     pub rows: usize,
@@ -38,8 +38,8 @@ pub(crate) type SharedPage = Arc<PageReader<Arc<[u8]>>>;
 #[derive(Debug, Default)]
 pub struct PageScratch {
     columns: Vec<Vec<i64>>,
-    /// The encoded bytes of the cached first timestamp column. Pages of one source mostly have the
-    /// same timestamps, so equal bytes are not decoded again.
+    /// The encoded bytes of the cached first timestamp column. Storage pages of one target mostly
+    /// have the same timestamps, so equal bytes are not decoded again.
     first_column_bytes: Vec<u8>,
     /// A bitmap in which bit k is set if column k is decoded.
     decoded: u64,
@@ -49,13 +49,13 @@ pub struct PageScratch {
 }
 
 impl PageScratch {
-    /// Creates empty scratch memory.
+    /// Creates empty scratch memory for decoding storage pages.
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Discards the decoded columns of the previous page.
-    pub fn reset(&mut self) {
+    pub fn discard_decoded_columns(&mut self) {
         self.decoded = 0;
     }
 }
@@ -68,7 +68,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     }
 
     /// Returns the page's range of log indexes and whether it holds out-of-order samples.
-    pub fn meta(&self) -> PageMeta {
+    pub fn page_metadata(&self) -> PageMeta {
         self.table.meta
     }
 
@@ -83,11 +83,11 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     }
 
     /// Returns whether the page may have samples in `range`.
-    pub fn overlaps(&self, range: TimeRange) -> bool {
+    pub fn overlaps_time_range(&self, range: TimeRange) -> bool {
         self.table.max_time > range.after && self.table.min_time <= range.until
     }
 
-    /// Returns the number of series.
+    /// Returns the number of series in the storage page.
     pub fn len(&self) -> usize {
         self.table.series.len()
     }
@@ -99,7 +99,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
 
     /// Returns the series in ascending order of their slots.
     pub fn iter_series(&self) -> impl ExactSizeIterator<Item = PageSeries> + '_ {
-        self.table.series.iter().map(PackedEntry::to_series_entry).map(|entry| PageSeries {
+        self.table.series.iter().map(PackedEntry::unpack_entry).map(|entry| PageSeries {
             slot: entry.slot,
             rows: entry.rows,
             has_histograms: entry.flags & HISTOGRAMS != 0,
@@ -107,10 +107,11 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         })
     }
 
-    /// Returns the position of the series with this slot.
-    pub fn position_of_slot(&self, slot: u32) -> Option<usize> {
-        // Fast path: if the page has every slot of its group, the slot number gives the series'
-        // position directly.
+    /// Returns the position in the page's series table of the series with `slot`, its index within
+    /// its target.
+    pub fn series_position_of_slot(&self, slot: u32) -> Option<usize> {
+        // Fast path: if the page holds all 64 adjacent series slots that it can cover, the slot
+        // number gives the series' position directly.
         let guess = slot as usize % MAX_SERIES;
         if self.table.series.get(guess).is_some_and(|entry| entry.slot == slot) {
             return Some(guess);
@@ -127,7 +128,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         // The partial copy of a page in the cache is small, so prefetching any of its series loads
         // memory close to the wanted one.
         let Some(entry) = series.get(slot as usize % MAX_SERIES).or(series.first()) else { return };
-        let entry = entry.to_series_entry();
+        let entry = entry.unpack_entry();
         let column_start = self.table.columns.first().map_or(0, |column| column.start);
         let byte = |offset: usize| self.bytes().get(offset).copied().unwrap_or(0);
         std::hint::black_box(byte(column_start) ^ byte(entry.start) ^ byte(entry.start + entry.len));
@@ -156,7 +157,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         scratch: &mut PageScratch,
         out: &mut SeriesData,
     ) -> Result<usize, PageError> {
-        let entry = &self.series_entry(index)?;
+        let entry = &self.series_table_entry(index)?;
         let bytes = self.series_bytes(entry);
         let mut reader = Reader { bytes, offset: 0 };
 
@@ -165,7 +166,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         let column = &columns[entry.column];
         let timestamps: &[i64] = if entry.flags & PRESENCE != 0 {
             timestamps.clear();
-            presence::decode_presence(&mut reader, column, entry.rows, timestamps)?;
+            presence::decode_timestamp_subset(&mut reader, column, entry.rows, timestamps)?;
             timestamps
         } else {
             column
@@ -184,8 +185,8 @@ impl<B: AsRef<[u8]>> PageReader<B> {
 
         let series_error = |error| PageError::Series { slot: entry.slot, error };
         let old_len = out.timestamps.len();
-        let column_bytes = match reader.read_values(entry)? {
-            [SAME_AS, position] => self.referenced_values(usize::from(*position), entry)?,
+        let column_bytes = match reader.read_encoded_sample_values(entry)? {
+            [SAME_AS, position] => self.encoded_values_of_referenced_series(usize::from(*position), entry)?,
             bytes => bytes,
         };
         out.values.truncate(old_len);
@@ -223,24 +224,29 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         Ok(high - low)
     }
 
-    /// Returns the encoded values of the earlier series at `index`, to which `entry` refers.
-    fn referenced_values(&self, index: usize, entry: &SeriesEntry) -> Result<&[u8], PageError> {
-        let other = &self.series_entry(index)?;
+    /// Returns the encoded sample values of the page's earlier series at `index`, which the series
+    /// described by `entry` reuses.
+    fn encoded_values_of_referenced_series(
+        &self,
+        index: usize,
+        entry: &SeriesEntry,
+    ) -> Result<&[u8], PageError> {
+        let other = &self.series_table_entry(index)?;
         let mut reader = Reader { bytes: self.series_bytes(other), offset: 0 };
         if other.flags & PRESENCE != 0 {
-            presence::skip_presence(&mut reader, self.table.columns[other.column].rows)?;
+            presence::skip_timestamp_subset(&mut reader, self.table.columns[other.column].rows)?;
         }
         if other.rows != entry.rows || other.flags & EXTRA_PARTS != 0 {
             return Err(PageError::Format("reference to another series"));
         }
-        reader.read_values(other)
+        reader.read_encoded_sample_values(other)
     }
 
-    fn series_entry(&self, index: usize) -> Result<SeriesEntry, PageError> {
+    fn series_table_entry(&self, index: usize) -> Result<SeriesEntry, PageError> {
         self.table
             .series
             .get(index)
-            .map(PackedEntry::to_series_entry)
+            .map(PackedEntry::unpack_entry)
             .ok_or(PageError::Format("series number"))
     }
 
@@ -283,7 +289,7 @@ impl<B: AsRef<[u8]>> PageReader<B> {
 
 impl<'a> Reader<'a> {
     /// Reads the encoded values of a series at the current position.
-    pub(super) fn read_values(&mut self, entry: &SeriesEntry) -> Result<&'a [u8], PageError> {
+    pub(super) fn read_encoded_sample_values(&mut self, entry: &SeriesEntry) -> Result<&'a [u8], PageError> {
         if entry.flags & EXTRA_PARTS == 0 { Ok(self.take_remaining()) } else { self.read_length_prefixed() }
     }
 }

@@ -18,7 +18,8 @@ enum Value {
 }
 
 type Series = BTreeMap<i64, (Value, i64)>;
-/// A series with the precedence of each sample.
+/// A test series whose samples each have the precedence that decides between samples at one
+/// timestamp.
 type Ranked = BTreeMap<i64, (Precedence, (Value, i64))>;
 
 fn histogram_with_sum(sum: u64) -> Arc<Histogram> {
@@ -92,20 +93,20 @@ fn build_page(meta: PageMeta, content: &Content) -> Option<(Vec<u8>, PageSummary
         return None;
     }
     let mut page = Vec::new();
-    let summary = builder.finish(&mut page).unwrap();
+    let summary = builder.finish_page(&mut page).unwrap();
     Some((page, summary))
 }
 
 fn read_page(page: &[u8], range: TimeRange) -> Content {
-    read_opened_page(&PageReader::open(page).unwrap(), range)
+    read_all_series_of_page(&PageReader::open(page).unwrap(), range)
 }
 
-fn read_opened_page(page: &PageReader<impl AsRef<[u8]>>, range: TimeRange) -> Content {
+fn read_all_series_of_page(page: &PageReader<impl AsRef<[u8]>>, range: TimeRange) -> Content {
     let mut scratch = PageScratch::new();
     let mut content = Content::new();
     let slots: Vec<PageSeries> = page.iter_series().collect();
     for (index, entry) in slots.iter().enumerate() {
-        assert_eq!(page.position_of_slot(entry.slot), Some(index));
+        assert_eq!(page.series_position_of_slot(entry.slot), Some(index));
         let mut data = SeriesData::default();
         let n = page.read_series(index, range, &mut scratch, &mut data).unwrap();
         assert_eq!(n, data.timestamps.len());
@@ -114,7 +115,7 @@ fn read_opened_page(page: &PageReader<impl AsRef<[u8]>>, range: TimeRange) -> Co
     content
 }
 
-fn restrict_to_range(content: &Content, range: TimeRange) -> Content {
+fn filter_samples_by_time_range(content: &Content, range: TimeRange) -> Content {
     content
         .iter()
         .filter(|(_, series)| !series.is_empty())
@@ -134,7 +135,7 @@ fn any_sample_value() -> impl Strategy<Value = Value> {
     ]
 }
 
-/// Generates slots that mostly share their timestamps, as those of one target do.
+/// Generates series for a page that mostly share their timestamps, as those of one target do.
 fn any_page_content() -> impl Strategy<Value = Content> {
     let floats = prop::bool::weighted(0.7);
     let slot_spec = (
@@ -176,7 +177,7 @@ fn any_time_range() -> impl Strategy<Value = TimeRange> {
 }
 
 #[test]
-fn contiguous_slots_round_trip_in_pages_and_partial_copies() {
+fn adjacent_series_round_trip_in_pages_and_partial_page_copies() {
     // Each series gets distinct values, so that the encoded lengths of series need either one or
     // two bytes.
     let series = |slot: u32| -> Series {
@@ -185,12 +186,15 @@ fn contiguous_slots_round_trip_in_pages_and_partial_copies() {
     };
     for slots in [0..=63, 64..=66, 1..=63, 5..=5, u32::MAX - 63..=u32::MAX] {
         let mut content: Content = slots.map(|slot| (slot, series(slot))).collect();
-        let (page, _) = build_page(PageMeta::in_order(LogIndex(7)), &content).unwrap();
-        assert_eq!(read_page(&page, TimeRange::ALL), restrict_to_range(&content, TimeRange::ALL));
+        let (page, _) = build_page(PageMeta::for_in_order_samples(LogIndex(7)), &content).unwrap();
+        assert_eq!(read_page(&page, TimeRange::ALL), filter_samples_by_time_range(&content, TimeRange::ALL));
         let wanted = 0x8000_0000_0010_0025;
         let excerpt = PageReader::open(&page).unwrap().copy_selected_series(wanted).unwrap();
-        content.retain(|slot, _| wanted & slot_bit(*slot) != 0);
-        assert_eq!(read_opened_page(&excerpt, TimeRange::ALL), restrict_to_range(&content, TimeRange::ALL));
+        content.retain(|slot, _| wanted & series_slot_bitmask(*slot) != 0);
+        assert_eq!(
+            read_all_series_of_page(&excerpt, TimeRange::ALL),
+            filter_samples_by_time_range(&content, TimeRange::ALL)
+        );
     }
 }
 
@@ -198,12 +202,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
     fn pages_round_trip(content in any_page_content(), range in any_time_range(), is_out_of_order in any::<bool>(), sequence in any::<u64>()) {
-        let meta = PageMeta { is_out_of_order, ..PageMeta::in_order(LogIndex(sequence)) };
+        let meta = PageMeta { is_out_of_order, ..PageMeta::for_in_order_samples(LogIndex(sequence)) };
         if let Some((page, summary)) = build_page(meta, &content) {
-            prop_assert_eq!(read_page(&page, TimeRange::ALL), restrict_to_range(&content, TimeRange::ALL));
-            prop_assert_eq!(read_page(&page, range), restrict_to_range(&content, range));
+            prop_assert_eq!(read_page(&page, TimeRange::ALL), filter_samples_by_time_range(&content, TimeRange::ALL));
+            prop_assert_eq!(read_page(&page, range), filter_samples_by_time_range(&content, range));
             let reader = PageReader::open(&page).unwrap();
-            prop_assert_eq!(reader.meta(), meta);
+            prop_assert_eq!(reader.page_metadata(), meta);
             prop_assert_eq!(summary.samples, content.values().map(|s| s.len() as u64).sum::<u64>());
             prop_assert_eq!((reader.min_time(), reader.max_time()), (summary.min_time, summary.max_time));
             let times = content.values().flat_map(|s| s.keys().copied());
@@ -226,19 +230,19 @@ proptest! {
                 content.insert(to, content[&from].clone());
             }
         }
-        if let Some((page, _)) = build_page(PageMeta::in_order(LogIndex(7)), &content) {
+        if let Some((page, _)) = build_page(PageMeta::for_in_order_samples(LogIndex(7)), &content) {
             let excerpt = PageReader::open(&page).unwrap().copy_selected_series(slots).unwrap();
             let mut whole = read_page(&page, TimeRange::ALL);
-            let found = read_opened_page(&excerpt, TimeRange::ALL);
+            let found = read_all_series_of_page(&excerpt, TimeRange::ALL);
             prop_assert!(found.iter().all(|(slot, series)| whole[slot] == *series));
-            whole.retain(|slot, _| slots & slot_bit(*slot) != 0);
+            whole.retain(|slot, _| slots & series_slot_bitmask(*slot) != 0);
             prop_assert!(whole.keys().all(|slot| found.contains_key(slot)) && found.len() <= 2 * whole.len());
         }
     }
 
     #[test]
     fn every_flipped_bit_is_detected(content in any_page_content(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
-        if let Some((mut page, _)) = build_page(PageMeta::in_order(LogIndex(7)), &content) {
+        if let Some((mut page, _)) = build_page(PageMeta::for_in_order_samples(LogIndex(7)), &content) {
             let at = at.index(page.len());
             page[at] ^= 1 << bit;
             prop_assert!(PageReader::open(&page).is_err());
@@ -250,7 +254,7 @@ proptest! {
         content in any_page_content(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        if let Some((mut page, _)) = build_page(PageMeta::in_order(LogIndex(7)), &content) {
+        if let Some((mut page, _)) = build_page(PageMeta::for_in_order_samples(LogIndex(7)), &content) {
             let end = page.len() - format::CHECKSUM_LEN;
             for (at, byte) in changes {
                 page[at.index(end - 1) + 1] = byte;
@@ -287,15 +291,15 @@ proptest! {
                 .into_iter()
                 .map(|(slot, series)| (slot, series.into_iter().map(|(t, v)| (t + offset, v)).collect()))
                 .collect();
-            let meta = PageMeta { is_out_of_order, ..PageMeta::in_order(LogIndex(100 - n as u64)) };
+            let meta = PageMeta { is_out_of_order, ..PageMeta::for_in_order_samples(LogIndex(100 - n as u64)) };
             let Some((page, _)) = build_page(meta, &shifted) else { continue };
             let page_masks: Vec<Mask> = masks.iter().filter(|(at, _)| *at == n).map(|(_, m)| *m).collect();
             for (slot, series) in shifted {
                 let masked = |t: i64| page_masks.iter().any(|m| m.slot == slot && m.range.contains(t));
                 for (t, value) in series.into_iter().filter(|(t, _)| !masked(*t)) {
-                    let best = expected.entry(slot).or_default().entry(t).or_insert((meta.precedence(), value));
-                    if meta.precedence() < best.0 {
-                        *best = (meta.precedence(), value);
+                    let best = expected.entry(slot).or_default().entry(t).or_insert((meta.duplicate_sample_precedence(), value));
+                    if meta.duplicate_sample_precedence() < best.0 {
+                        *best = (meta.duplicate_sample_precedence(), value);
                     }
                 }
             }
@@ -309,9 +313,9 @@ proptest! {
         let mut samples = 0;
         compact_pages(&inputs, target, |page, summary| {
             let reader = PageReader::open(&page).unwrap();
-            assert_eq!(reader.meta().is_out_of_order, readers.iter().all(|r| r.meta().is_out_of_order));
-            assert_eq!(Some(reader.meta().sequence), readers.iter().map(|r| r.meta().sequence).min());
-            assert_eq!(Some(reader.meta().last_sequence), readers.iter().map(|r| r.meta().sequence).max());
+            assert_eq!(reader.page_metadata().is_out_of_order, readers.iter().all(|r| r.page_metadata().is_out_of_order));
+            assert_eq!(Some(reader.page_metadata().sequence), readers.iter().map(|r| r.page_metadata().sequence).min());
+            assert_eq!(Some(reader.page_metadata().last_sequence), readers.iter().map(|r| r.page_metadata().sequence).max());
             samples += summary.samples;
             for (slot, series) in read_page(&page, TimeRange::ALL) {
                 assert!(series.len() <= target);
@@ -334,9 +338,9 @@ proptest! {
 }
 
 #[test]
-fn adjacent_slots_share_their_timestamps() {
+fn series_in_one_page_share_a_timestamp_column() {
     let mut builder = PageBuilder::new();
-    builder.begin_page(PageMeta::in_order(LogIndex(1)));
+    builder.begin_page(PageMeta::for_in_order_samples(LogIndex(1)));
     // The timestamps are irregular, so that storing them once per series would be expensive.
     let timestamps: Vec<i64> =
         (0..480i64).map(|i| 1_700_000_000_000 + 15_000 * i + i * i * 7919 % 11).collect();
@@ -354,13 +358,13 @@ fn adjacent_slots_share_their_timestamps() {
     }
 
     let mut page = Vec::new();
-    let summary = builder.finish(&mut page).unwrap();
+    let summary = builder.finish_page(&mut page).unwrap();
     assert_eq!((summary.series, summary.first_slot, summary.last_slot), (64, 0, 63));
     assert!(page.len() < 64 * 40, "{} bytes", page.len());
 
     let mut out = SeriesData::default();
     let reader = PageReader::open(&page).unwrap();
-    let index = reader.position_of_slot(4).unwrap();
+    let index = reader.series_position_of_slot(4).unwrap();
     reader.read_series(index, TimeRange::ALL, &mut PageScratch::new(), &mut out).unwrap();
     assert_eq!(out.timestamps, timestamps[200..]);
 }
@@ -372,7 +376,7 @@ fn equal_values_are_stored_once() {
     let mut builder = PageBuilder::new();
     let mut sizes = Vec::new();
     for copies in [1, 3] {
-        builder.begin_page(PageMeta::in_order(LogIndex(1)));
+        builder.begin_page(PageMeta::for_in_order_samples(LogIndex(1)));
         for slot in 0..copies {
             // The second pair of series lacks rows in the middle, so it has different timestamps
             // from the other pairs, but its two series again have equal values.
@@ -399,7 +403,7 @@ fn equal_values_are_stored_once() {
         }
 
         let mut page = Vec::new();
-        builder.finish(&mut page).unwrap();
+        builder.finish_page(&mut page).unwrap();
         let content = read_page(&page, TimeRange::ALL);
         for slot in 0..copies {
             assert_eq!(content[&(2 * slot)], content[&(2 * slot + 1)]);
@@ -414,8 +418,8 @@ fn equal_values_are_stored_once() {
 #[test]
 fn invalid_series_input_is_rejected() {
     let mut builder = PageBuilder::new();
-    builder.begin_page(PageMeta::out_of_order(LogIndex(1)));
-    assert_eq!(builder.finish(&mut Vec::new()), Err(PageError::Format("number of series")));
+    builder.begin_page(PageMeta::for_out_of_order_samples(LogIndex(1)));
+    assert_eq!(builder.finish_page(&mut Vec::new()), Err(PageError::Format("number of series")));
 
     let valid = SeriesInput { slot: 3, timestamps: &[1, 2], values: &[1.0, 2.0], ..SeriesInput::default() };
     builder.add_series(&valid).unwrap();
@@ -448,7 +452,7 @@ fn assert_column_example_round_trips(name: &str, expected: &[f64]) {
 }
 
 #[test]
-fn format_md_column_examples_decode() {
+fn column_examples_in_format_documentation_decode() {
     assert_column_example_round_trips("constant", &[1.0; 4]);
     assert_column_example_round_trips("decimal", &[10.0, 10.5, 11.25, model::stale_nan()]);
     assert_column_example_round_trips("near decimal", &[0.01, 0.1 + 0.2, 0.04]);
@@ -479,10 +483,10 @@ fn format_md_column_examples_decode() {
 }
 
 #[test]
-fn format_md_page_example_decodes() {
+fn page_example_in_format_documentation_decodes() {
     let bytes = example::example_bytes("page");
     let reader = PageReader::open(&bytes).unwrap();
-    assert_eq!(reader.meta(), PageMeta::in_order(LogIndex(42)));
+    assert_eq!(reader.page_metadata(), PageMeta::for_in_order_samples(LogIndex(42)));
 
     let timestamp = |row: i64| 1_700_000_000_000 + 15_000 * row;
     let floats = |rows: &[(i64, f64)]| -> Series {

@@ -34,7 +34,8 @@ impl DayIndex {
         &self.loaded.index
     }
 
-    /// Returns the source, slot and ref of each series in `ordinals`.
+    /// Returns the storage location of each series whose number in the label index is in
+    /// `ordinals`.
     pub(super) fn series_locations(
         &self,
         ordinals: impl IntoIterator<Item = u32>,
@@ -42,7 +43,7 @@ impl DayIndex {
         let mut reader = self.file.as_ref().map(DayReader::new).transpose()?;
         let missing = || StorageError::corrupt("a label index", "a series has no location");
         let locate = |ordinal| match &mut reader {
-            Some(reader) => reader.location_of_ordinal(ordinal),
+            Some(reader) => reader.locate_series_by_ordinal(ordinal),
             None => self.loaded.locations.get(ordinal as usize).copied().ok_or_else(missing),
         };
         ordinals.into_iter().map(locate).collect()
@@ -56,17 +57,22 @@ pub(super) struct IndexCacheKeys(Mutex<HashMap<i64, u128>>);
 
 impl Shard {
     /// Returns the indexes of `day` in which a tenant has series.
-    pub(super) fn day_indexes(&self, day: i64, tenant: u32) -> Result<Vec<DayIndex>, StorageError> {
+    pub(super) fn label_indexes_of_day(&self, day: i64, tenant: u32) -> Result<Vec<DayIndex>, StorageError> {
         // Read the index of the day's pages before that of its file. A new file is published before
         // the page index is deleted, so this order misses no series.
-        let page_index = self.page_index(day, tenant)?.map(|loaded| DayIndex { loaded, file: None });
+        let page_index =
+            self.label_index_of_day_pages(day, tenant)?.map(|loaded| DayIndex { loaded, file: None });
         let file_index = self.days.get(day).file.map(|file| DayIndex::from_file(file, tenant)).transpose()?;
         Ok(page_index.into_iter().chain(file_index.flatten()).collect())
     }
 
     /// Returns the index of a day's pages for a tenant, or `None` if the tenant has no series in
     /// it.
-    pub(super) fn page_index(&self, day: i64, tenant: u32) -> Result<Option<Arc<LoadedIndex>>, StorageError> {
+    pub(super) fn label_index_of_day_pages(
+        &self,
+        day: i64,
+        tenant: u32,
+    ) -> Result<Option<Arc<LoadedIndex>>, StorageError> {
         if !self.days.get(day).has_pages {
             return Ok(None);
         }
@@ -74,14 +80,14 @@ impl Shard {
         let owner = *self.index_cache_keys.0.lock().entry(day).or_insert_with(|| cache.new_owner_id());
         let cached = cache.indexes.get_or_load((owner, tenant.into()), || {
             let (index, bytes) =
-                self.read_page_index(day, tenant)?.map(LoadedIndex::with_memory_size).unzip();
+                self.read_label_index_of_day_pages(day, tenant)?.map(LoadedIndex::with_memory_size).unzip();
             Ok((index.map(Arc::new), bytes.unwrap_or(0)))
         })?;
         Ok(Option::clone(&cached))
     }
 
     /// Drops the cached page indexes of the days that were rewritten.
-    pub(super) fn invalidate_page_indexes(&self, is_rewritten: impl Fn(i64) -> bool) {
+    pub(super) fn invalidate_page_label_indexes(&self, is_rewritten: impl Fn(i64) -> bool) {
         let owners: Vec<u128> = self
             .index_cache_keys
             .0
@@ -89,34 +95,40 @@ impl Shard {
             .extract_if(|day, _| is_rewritten(*day))
             .map(|(_, owner)| owner)
             .collect();
-        self.files.cache.evict_entries_of_owners(&owners);
+        self.files.cache.evict_cached_day_files_and_indexes(&owners);
     }
 
-    fn read_page_index(&self, day: i64, tenant: u32) -> Result<Option<LoadedIndex>, StorageError> {
+    fn read_label_index_of_day_pages(
+        &self,
+        day: i64,
+        tenant: u32,
+    ) -> Result<Option<LoadedIndex>, StorageError> {
         let name = format!("index of day {day}, tenant {tenant}");
         // Read the label index and its series locations through one cursor for a consistent view,
         // because both may be rewritten meanwhile.
-        let mut cursor = self.kv.scan_cursor(Family::Index);
+        let mut cursor = self.kv.open_uncached_cursor(Family::Index);
         let mut read_part = |read_part| -> Result<Option<Vec<u8>>, StorageError> {
-            let key = keys::index_key(day, self.id, tenant, read_part);
+            let key = keys::day_index_key(day, self.id, tenant, read_part);
             cursor.seek(&key);
-            let found =
-                cursor.current_entry().filter(|(found, _)| *found == key).map(|(_, value)| value.to_vec());
-            cursor.check_status()?;
+            let found = cursor
+                .current_key_and_value()
+                .filter(|(found, _)| *found == key)
+                .map(|(_, value)| value.to_vec());
+            cursor.check_iteration_error()?;
             Ok(found)
         };
 
         let Some(bytes) = read_part(PART_INDEX)? else { return Ok(None) };
         let locations_record = read_part(PART_LOCATIONS)?
             .ok_or_else(|| self.report_corruption(&name, "its series locations are missing".into()))?;
-        let locations =
-            decode_locations(&locations_record).map_err(|e| self.report_corruption(&name, e.to_string()))?;
+        let locations = decode_series_locations(&locations_record)
+            .map_err(|e| self.report_corruption(&name, e.to_string()))?;
         let index = SealedIndex::open(bytes).map_err(|e| self.report_corruption(&name, e.to_string()))?;
         Ok(Some(LoadedIndex { index, locations }))
     }
 }
 
-fn decode_locations(record: &[u8]) -> Result<Vec<SeriesLocation>, DecodeError> {
+fn decode_series_locations(record: &[u8]) -> Result<Vec<SeriesLocation>, DecodeError> {
     let mut reader = Reader::new(decode_checksummed_record(LOCATIONS_VERSION, record)?);
     let mut last = (0u32, 0u32, 0u64);
     (0..reader.read_count(3)?)

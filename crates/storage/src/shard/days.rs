@@ -20,25 +20,26 @@ use crate::kv::{Family, Kv, prefix_end};
 
 const LOCATIONS_VERSION: u8 = 1;
 
-/// The last key component of the record that holds a day's sealed label index.
+/// The last component of the database key of the label index that is written when a day is sealed.
 pub(super) const PART_INDEX: u32 = 0;
-/// The last key component of the record that holds the source, slot and ref of each series of a
-/// sealed index, by ordinal.
+/// The last component of the database key of the series locations of a sealed day's index: for each
+/// series, its source (target), slot (position in the source) and ref, in index order.
 pub(super) const PART_LOCATIONS: u32 = 1;
-/// The reserved tenant number under which a day's seal markers are stored.
+/// The reserved tenant number in the database keys of the markers that record whether a day is
+/// sealed (completely indexed).
 pub(super) const SEAL_TENANT: u32 = u32::MAX;
-/// The last key component of the marker record which shows that a day was sealed.
+/// The last component of the database key of the marker that a day was sealed (completely indexed).
 pub(super) const PART_SEALED: u32 = 0;
-/// The last key component of the marker record which shows that pages were added to a day after it
-/// was sealed.
+/// The last component of the database key of the marker that storage pages were added to a day
+/// after it was sealed (completely indexed).
 pub(super) const PART_REVIVED: u32 = 1;
 
 /// The storage state of one day.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Day {
-    /// Whether the day's indexes list all its series.
+    /// Whether the day's label indexes list all series that have samples on that day.
     pub(super) is_sealed: bool,
-    /// Whether the day's pages have an index, which may be incomplete.
+    /// Whether the day's storage pages have a label index, which may be incomplete.
     pub(super) has_page_index: bool,
     pub(super) has_pages: bool,
     pub(super) file: Option<Arc<DayFile>>,
@@ -69,19 +70,19 @@ impl Days {
         let shard = files.shard;
         let mut stored: BTreeMap<i64, Day> = BTreeMap::new();
         for family in [Family::Pages, Family::Index] {
-            let mut cursor = kv.cursor(family);
+            let mut cursor = kv.open_cursor(family);
             cursor.seek(&[keys::RETENTION_CLASS]);
-            while let Some(day) = cursor.current_entry().and_then(|(key, _)| keys::day_of_key(key)) {
-                let prefix = keys::day_prefix(day, shard);
+            while let Some(day) = cursor.current_key_and_value().and_then(|(key, _)| keys::day_of_key(key)) {
+                let prefix = keys::shard_day_key_prefix(day, shard);
                 cursor.seek(&prefix);
-                if cursor.current_entry().is_some_and(|(key, _)| key.starts_with(&prefix)) {
+                if cursor.current_key_and_value().is_some_and(|(key, _)| key.starts_with(&prefix)) {
                     let day_state = stored.entry(day).or_default();
                     day_state.has_pages |= family == Family::Pages;
 
                     if family == Family::Index {
                         let has_marker = |part| -> Result<bool, StorageError> {
                             Ok(kv
-                                .get(Family::Index, &keys::index_key(day, shard, SEAL_TENANT, part))?
+                                .get(Family::Index, &keys::day_index_key(day, shard, SEAL_TENANT, part))?
                                 .is_some())
                         };
                         day_state.has_page_index = has_marker(PART_SEALED)?;
@@ -102,9 +103,9 @@ impl Days {
                         };
                     }
                 }
-                cursor.seek(&keys::day_prefix(day + 1, ShardId(0)));
+                cursor.seek(&keys::shard_day_key_prefix(day + 1, ShardId(0)));
             }
-            cursor.check_status()?;
+            cursor.check_iteration_error()?;
         }
 
         Ok(Self { stored: RwLock::new(stored), ..Self::default() })
@@ -119,21 +120,21 @@ impl Days {
         self.stored.read().values().filter_map(|day| day.file.clone()).collect()
     }
 
-    pub(super) fn set_file(&self, day: i64, file: Option<Arc<DayFile>>) {
-        self.update_day(day, |day_state| {
+    pub(super) fn set_day_file(&self, day: i64, file: Option<Arc<DayFile>>) {
+        self.update_day_storage_state(day, |day_state| {
             self.replaced.lock().extend(std::mem::replace(&mut day_state.file, file))
         });
     }
 
     /// Records that the pages of a day and their index were deleted.
     pub(super) fn record_pages_deleted(&self, day: i64, is_sealed: bool) {
-        self.update_day(day, |day_state| {
+        self.update_day_storage_state(day, |day_state| {
             *day_state = Day { is_sealed, file: day_state.file.take(), ..Day::default() }
         });
     }
 
     /// Modifies a day's state, and removes the day if it has neither pages nor a file afterwards.
-    fn update_day(&self, day: i64, change: impl FnOnce(&mut Day)) {
+    fn update_day_storage_state(&self, day: i64, change: impl FnOnce(&mut Day)) {
         let mut stored = self.stored.write();
         let day_state = stored.entry(day).or_default();
         change(day_state);
@@ -144,7 +145,7 @@ impl Days {
 
     /// Removes the replaced files that no reader holds any more. Returns their hashes, and the
     /// names of the replaced files that are still held.
-    pub(super) fn take_released_files(&self) -> (Vec<u128>, Vec<String>) {
+    pub(super) fn take_unreferenced_day_files(&self) -> (Vec<u128>, Vec<String>) {
         let mut replaced = self.replaced.lock();
         let released = replaced
             .extract_if(.., |file| Arc::strong_count(file) == 1)
@@ -153,22 +154,23 @@ impl Days {
         (released, replaced.iter().map(|file| file.name.clone()).collect())
     }
 
-    /// Records that the entry at `index` changed the readable data of `days`.
-    pub(super) fn record_change(&self, days: &BTreeSet<i64>, index: u64) {
+    /// Records that the Raft log entry at `index` changed the data that queries can read in `days`.
+    pub(super) fn record_days_changed_at_log_index(&self, days: &BTreeSet<i64>, index: u64) {
         let mut changed = self.last_changes.lock();
         changed.days.extend(days.iter().map(|day| (*day, index)));
     }
 
-    /// Records that the state was loaded at `index`, with rows of the days `in_memory` in the head.
-    pub(super) fn record_load(&self, index: u64, in_memory: &BTreeSet<i64>) {
+    /// Records that the shard was loaded at Raft log `index`, with samples of the days `in_memory`
+    /// in its head.
+    pub(super) fn record_shard_loaded_at_log_index(&self, index: u64, in_memory: &BTreeSet<i64>) {
         *self.last_changes.lock() =
             LastChanges { baseline: index, days: in_memory.iter().map(|day| (*day, index)).collect() };
-        self.mark_unsealed(in_memory);
+        self.mark_days_unsealed(in_memory);
     }
 
-    /// Records that the entry at `index` hid or revealed samples of the days for which
+    /// Records that the Raft log entry at `index` hid or revealed samples of the days for which
     /// `is_affected` returns true.
-    pub(super) fn record_visibility_change(&self, index: u64, is_affected: impl Fn(i64) -> bool) {
+    pub(super) fn record_sample_visibility_change(&self, index: u64, is_affected: impl Fn(i64) -> bool) {
         let mut changed = self.last_changes.lock();
         let stored: Vec<i64> = self.stored.read().keys().copied().collect();
         // Days without stored data are covered too: their samples in memory already put them in
@@ -178,16 +180,16 @@ impl Days {
         changed.days.extend(days.into_iter().map(|day| (day, index)));
     }
 
-    /// Returns the index of the last entry that changed the readable data of `day`, or a later
-    /// index.
-    pub(super) fn last_change_index(&self, day: i64) -> u64 {
+    /// Returns the index of the last Raft log entry that changed the data that queries can read in
+    /// `day`, or a later index.
+    pub(super) fn log_index_of_last_day_change(&self, day: i64) -> u64 {
         let changed = self.last_changes.lock();
         changed.days.get(&day).copied().unwrap_or(0).max(changed.baseline)
     }
 
     /// Records that pages are being added to `days`. Returns those of them whose pages already have
     /// an index.
-    pub(super) fn record_new_pages(&self, days: &BTreeSet<i64>) -> Vec<i64> {
+    pub(super) fn record_pages_added_to_days(&self, days: &BTreeSet<i64>) -> Vec<i64> {
         let mut stored = self.stored.write();
         let mut indexed = Vec::new();
         for day in days {
@@ -200,8 +202,9 @@ impl Days {
         indexed
     }
 
-    /// Records that rows of `days` are in memory, which unseals those that were sealed.
-    pub(super) fn mark_unsealed(&self, days: &BTreeSet<i64>) {
+    /// Records that samples of `days` are in memory, so these days no longer count as sealed
+    /// (completely indexed).
+    pub(super) fn mark_days_unsealed(&self, days: &BTreeSet<i64>) {
         let is_sealed = days.iter().any(|day| self.stored.read().get(day).is_some_and(|d| d.is_sealed));
         if is_sealed {
             let mut stored = self.stored.write();
@@ -211,31 +214,32 @@ impl Days {
         }
     }
 
-    /// Returns the days that are not sealed, ascending.
+    /// Returns the days that are not sealed (completely indexed), ascending.
     pub(super) fn unsealed_days(&self) -> Vec<i64> {
         self.stored.read().iter().filter(|(_, d)| !d.is_sealed).map(|(day, _)| *day).collect()
     }
 
-    pub(super) fn set_sealed(&self, day: i64) {
-        self.update_day(day, |day_state| {
+    pub(super) fn mark_day_sealed(&self, day: i64) {
+        self.update_day_storage_state(day, |day_state| {
             (day_state.is_sealed, day_state.has_page_index, day_state.has_pages) = (true, true, true)
         });
     }
 
     /// Replaces all stored days with those of `other`.
-    pub(super) fn replace_all_days(&self, other: Self) {
+    pub(super) fn replace_all_day_partitions(&self, other: Self) {
         let old = std::mem::replace(&mut *self.stored.write(), other.stored.into_inner());
         self.replaced.lock().extend(old.into_values().filter_map(|day| day.file));
     }
 
     pub(super) fn remove(&self, day: i64) {
-        self.set_file(day, None);
+        self.set_day_file(day, None);
         self.stored.write().remove(&day);
     }
 }
 
-/// Encodes the series locations of a sealed index as a record.
-pub(super) fn encode_locations(locations: &[(u32, u32, u64)]) -> Vec<u8> {
+/// Encodes the location (source, slot and ref) of each series in a sealed day's index as a database
+/// record.
+pub(super) fn encode_series_locations(locations: &[(u32, u32, u64)]) -> Vec<u8> {
     let mut out = Vec::with_capacity(locations.len() * 4);
     put_varint(&mut out, locations.len() as u64);
     let mut last = (0u32, 0u32, 0u64);
@@ -256,7 +260,7 @@ impl Shard {
 
     /// Returns the days of the samples that are not on a stored page yet. Scans every sample in
     /// memory.
-    pub fn days_in_memory(&self) -> BTreeSet<i64> {
+    pub fn days_with_samples_in_memory(&self) -> BTreeSet<i64> {
         let state = self.state.read();
         let mut days = BTreeSet::new();
         for source in state.head.sources.iter() {
@@ -274,8 +278,8 @@ impl Shard {
     }
 
     /// Returns the approximate size of a day's data on disk, in bytes.
-    pub fn day_bytes(&self, day: i64) -> u64 {
-        let prefix = keys::day_prefix(day, self.id);
+    pub fn disk_bytes_of_day(&self, day: i64) -> u64 {
+        let prefix = keys::shard_day_key_prefix(day, self.id);
         let stored = self.days.get(day);
         let families = [Family::Pages, Family::Index].into_iter().filter(|_| stored.has_pages);
         families
@@ -298,9 +302,9 @@ impl Shard {
         stored.file.is_some() && !stored.has_pages
     }
 
-    /// Returns the approximate size in bytes of the shard's state records: series, sources and rows
-    /// that are not sealed yet.
-    pub fn state_bytes(&self) -> u64 {
+    /// Returns the approximate size in bytes of the database records that store the shard's head:
+    /// its series, their sources (targets) and the samples that are not in chunks yet.
+    pub fn persisted_head_bytes(&self) -> u64 {
         self.disk_bytes_with_prefix(Family::State, &self.id.0.to_be_bytes())
     }
 
@@ -308,8 +312,8 @@ impl Shard {
     /// flushed, and its number of active series.
     pub fn resource_usage(&self) -> (u64, u64) {
         let days: Vec<i64> = self.days.stored.read().keys().copied().collect();
-        let bytes: u64 = days.into_iter().map(|day| self.day_bytes(day)).sum();
-        let stored = bytes + self.state_bytes();
+        let bytes: u64 = days.into_iter().map(|day| self.disk_bytes_of_day(day)).sum();
+        let stored = bytes + self.persisted_head_bytes();
         let head = &self.state.read().head;
         let unflushed =
             head.changes.sealed_bytes + (head.changes.out_of_order_samples * size_of::<f64>()) as u64;
@@ -322,13 +326,13 @@ impl Shard {
     }
 
     /// Returns the days with pages and the day files that overlap `range`, both ascending.
-    pub(super) fn page_days_and_files(&self, range: TimeRange) -> (Vec<i64>, Vec<Arc<DayFile>>) {
+    pub(super) fn days_with_pages_and_day_files(&self, range: TimeRange) -> (Vec<i64>, Vec<Arc<DayFile>>) {
         let stored = self.days.stored.read();
         let with_pages = overlapping_days(&stored, range).filter(|(_, d)| d.has_pages).map(|(day, _)| day);
         (with_pages.collect(), overlapping_days(&stored, range).filter_map(|(_, d)| d.file.clone()).collect())
     }
 
-    /// Returns the days with a sealed index that overlap `range`, ascending.
+    /// Returns the days that overlap `range` and have a label index on disk, ascending.
     pub(super) fn indexed_days(&self, range: TimeRange) -> Vec<i64> {
         let stored = self.days.stored.read();
         overlapping_days(&stored, range)

@@ -1,4 +1,5 @@
-//! Samples that the retention floors hide and that are still stored: their size, and their final deletion.
+//! Measures and finally deletes expired samples: those that are still stored, but hidden because
+//! they are older than their retention floor (the oldest time that is retained).
 //!
 //! Each replica removes expired samples from its disk on its own schedule, so lowering a floor
 //! would reveal different samples on each. The leader therefore deletes them first. It may already
@@ -19,14 +20,16 @@ use crate::index::{IndexError, SeriesIndex};
 use crate::retention::SeriesFloors;
 
 impl Shard {
-    /// Returns the distinct retention floors of the shard and of its series, in ms.
+    /// Returns the distinct retention floors (oldest retained times) of the shard and of its
+    /// series, in ms.
     pub fn distinct_retention_floors(&self) -> BTreeSet<i64> {
         let head = &self.state.read().head;
-        let series_floors = head.series_floors.all_rules().map(|(_, floor)| *floor);
+        let series_floors = head.series_floors.selectors_with_retention_floors().map(|(_, floor)| *floor);
         series_floors.chain([head.floor]).filter(|floor| *floor != i64::MIN).collect()
     }
 
-    /// Returns whether `floors` may lower the retention floor of any series.
+    /// Returns whether `floors` may lower the retention floor (oldest retained time) of any series,
+    /// that is, extend its retention.
     pub fn would_lower_retention_floors(&self, floors: &SeriesFloors) -> bool {
         floors.may_retain_longer_than(&self.state.read().head.series_floors)
     }
@@ -41,7 +44,9 @@ impl Shard {
 
         let mut refs = BTreeSet::new();
         for tenant in self.tenants() {
-            let Some((tenant_number, index)) = self.state.read().head.tenant_index(&tenant) else { continue };
+            let Some((tenant_number, index)) = self.state.read().head.tenant_label_index(&tenant) else {
+                continue;
+            };
             let expired = |index: &dyn SeriesIndex| {
                 if expires_all {
                     return Ok(index.all_series().into_owned());
@@ -51,13 +56,13 @@ impl Shard {
                     .map_err(|error| self.report_corrupt_index(&error))
             };
 
-            let in_head = expired(&*index.read())?;
+            let in_head = expired(&*index.read_lock_index())?;
             let state = self.state.read();
             refs.extend(in_head.iter().map(|series| state.head.series.series_ref(series)));
             drop(state);
 
             for day in &days {
-                let result = self.day_indexes(*day, tenant_number).and_then(|indexes| {
+                let result = self.label_indexes_of_day(*day, tenant_number).and_then(|indexes| {
                     for index in indexes {
                         let locations = index.series_locations(expired(index.label_index())?)?;
                         refs.extend(locations.into_iter().map(|(.., series_ref)| series_ref));
@@ -77,27 +82,31 @@ impl Shard {
         Ok(refs.into_iter().collect())
     }
 
-    /// Returns approximately how many bytes of `day` belong to series that have expired under
-    /// `floors`. For a sealed day, the result is 0 only if there is no such series. Reads the day's
-    /// indexes.
-    pub fn expired_bytes(&self, day: i64, floors: &SeriesFloors) -> Result<u64, StorageError> {
+    /// Returns approximately how many bytes of `day` belong to series that have expired under the
+    /// retention cutoffs `floors`. For a day that is sealed into a day file, the result is 0 only
+    /// if there is no such series. Reads the day's indexes.
+    pub fn estimate_expired_series_bytes(
+        &self,
+        day: i64,
+        floors: &SeriesFloors,
+    ) -> Result<u64, StorageError> {
         let tenants = self.tenants();
-        let mut in_pages = self.day_bytes(day);
+        let mut in_pages = self.disk_bytes_of_day(day);
         let mut bytes = 0;
 
         if let Some(file) = self.days.get(day).file {
             in_pages = in_pages.saturating_sub(file.record.id.size);
-            bytes +=
-                DayReader::new(&file)?.estimate_bytes(&expired_series_in_file(&file, &tenants, floors)?)?;
+            bytes += DayReader::new(&file)?
+                .estimate_series_disk_bytes(&expired_series_in_file(&file, &tenants, floors)?)?;
         }
 
-        // Pages mix the series of a target, so the estimate assumes that each series in memory
-        // takes an equal share of the pages' bytes.
+        // A storage page holds several series of a target, so the estimate assumes that each series
+        // in memory takes an equal share of the pages' bytes.
         let mut expired = 0;
         let mut total = 0;
         for tenant in tenants.iter().filter(|_| in_pages > 0) {
-            let Some((_, index)) = self.state.read().head.tenant_index(tenant) else { continue };
-            let index = index.read();
+            let Some((_, index)) = self.state.read().head.tenant_label_index(tenant) else { continue };
+            let index = index.read_lock_index();
             expired += floors
                 .expired_series(tenant, &*index, day)
                 .map_err(|error| self.report_corrupt_index(&error))?

@@ -18,9 +18,11 @@ pub(crate) enum StateKind {
     /// The shard's mark (applied log index and Raft state), counters and tenants. One record per
     /// shard.
     Mark = 0,
-    /// The slots and open tile of a source. One record per source.
+    /// The series slots and the open tile (recent samples not yet in chunks) of a source (the
+    /// series of one target). One record per source.
     Source = 1,
-    /// The labels, source and slot of a series. One record per series, keyed by ref.
+    /// The labels of a series, its source (target) and its slot (position in that source). One
+    /// record per series, keyed by series ref.
     Series = 2,
     /// The scrape targets. One record per shard.
     Targets = 3,
@@ -30,12 +32,14 @@ pub(crate) enum StateKind {
     Tombstone = 5,
     /// One record per exemplar, keyed by tenant and number.
     Exemplar = 6,
-    /// The fences of all buckets of scrape targets, which reject writes by former owners. One
-    /// record per shard.
+    /// The fences that reject scrapes by former owners of scrape targets, for all buckets into
+    /// which the targets are divided. One record per shard.
     Fences = 7,
-    /// The next source id and the retired sources. One record per shard.
+    /// The next id for a source (the series of one target), and the retired sources. One record per
+    /// shard.
     Retired = 8,
-    /// The per-series retention floors. One record per shard.
+    /// The retention cutoffs of series that have a shorter retention than the shard. One record per
+    /// shard.
     SeriesFloors = 9,
 }
 
@@ -49,7 +53,7 @@ fn sortable_time_bytes(time: i64) -> [u8; 8] {
 }
 
 /// Returns the key prefix of a shard's state records of one kind.
-pub(crate) fn state_prefix(shard: ShardId, kind: StateKind) -> Vec<u8> {
+pub(crate) fn shard_state_key_prefix(shard: ShardId, kind: StateKind) -> Vec<u8> {
     let mut key = shard.0.to_be_bytes().to_vec();
     key.push(kind as u8);
     key
@@ -57,22 +61,22 @@ pub(crate) fn state_prefix(shard: ShardId, kind: StateKind) -> Vec<u8> {
 
 /// Returns the key of the state record of `kind` that is identified by the `u32` `number`, such as
 /// a source id.
-pub(crate) fn state_key_u32(shard: ShardId, kind: StateKind, number: u32) -> Vec<u8> {
-    let mut key = state_prefix(shard, kind);
+pub(crate) fn shard_state_key_with_u32_id(shard: ShardId, kind: StateKind, number: u32) -> Vec<u8> {
+    let mut key = shard_state_key_prefix(shard, kind);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }
 
 /// Returns the key of the state record of `kind` that is identified by the `u64` `number`, such as
 /// a series ref.
-pub(crate) fn state_key_u64(shard: ShardId, kind: StateKind, number: u64) -> Vec<u8> {
-    let mut key = state_prefix(shard, kind);
+pub(crate) fn shard_state_key_with_u64_id(shard: ShardId, kind: StateKind, number: u64) -> Vec<u8> {
+    let mut key = shard_state_key_prefix(shard, kind);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }
 
 /// Returns the key prefix of a shard's pages or indexes of one day.
-pub(crate) fn day_prefix(day: i64, shard: ShardId) -> Vec<u8> {
+pub(crate) fn shard_day_key_prefix(day: i64, shard: ShardId) -> Vec<u8> {
     let mut key = Vec::with_capacity(PAGE_KEY_LEN);
     key.push(RETENTION_CLASS);
     key.extend_from_slice(&sortable_day_bytes(day));
@@ -80,22 +84,24 @@ pub(crate) fn day_prefix(day: i64, shard: ShardId) -> Vec<u8> {
     key
 }
 
-/// Returns the key prefix of a source's pages of one day.
-pub(crate) fn source_prefix(day: i64, shard: ShardId, source: u32) -> Vec<u8> {
-    let mut key = day_prefix(day, shard);
+/// Returns the key prefix of one day's storage pages of a source (the series of one target).
+pub(crate) fn source_page_key_prefix(day: i64, shard: ShardId, source: u32) -> Vec<u8> {
+    let mut key = shard_day_key_prefix(day, shard);
     key.extend_from_slice(&source.to_be_bytes());
     key
 }
 
-/// Returns the key prefix of the pages of one group of a source's slots.
-pub(crate) fn group_prefix(day: i64, shard: ShardId, source: u32, group: u32) -> Vec<u8> {
-    let mut key = source_prefix(day, shard, source);
+/// Returns the key prefix of one day's storage pages of a group of adjacent series (slots) within a
+/// source (the series of one target).
+pub(crate) fn slot_group_page_key_prefix(day: i64, shard: ShardId, source: u32, group: u32) -> Vec<u8> {
+    let mut key = source_page_key_prefix(day, shard, source);
     key.extend_from_slice(&group.to_be_bytes());
     key
 }
 
-/// Returns the key at which to seek for the in-order or out-of-order pages of a group of slots that
-/// begin at `min_time` or later. `group` is the key prefix from [`group_prefix`].
+/// Returns the key at which to seek for the in-order or out-of-order storage pages that begin at
+/// `min_time` or later. `group` is the key prefix of a group of series, from
+/// [`slot_group_page_key_prefix`].
 pub(crate) fn page_seek_key(group: &[u8], is_out_of_order: bool, min_time: i64) -> Vec<u8> {
     [group, &[u8::from(is_out_of_order)], &sortable_time_bytes(min_time)].concat()
 }
@@ -118,7 +124,7 @@ const PAGE_KEY_LEN: usize = 1 + 4 + 4 + 4 + 4 + 1 + 8 + 8 + 8;
 
 impl PageKey {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut key = group_prefix(self.day, ShardId(self.shard), self.source, self.group);
+        let mut key = slot_group_page_key_prefix(self.day, ShardId(self.shard), self.source, self.group);
         key.push(u8::from(self.is_out_of_order));
         key.extend_from_slice(&sortable_time_bytes(self.min_time));
         key.extend_from_slice(&sortable_time_bytes(self.max_time));
@@ -149,7 +155,7 @@ impl PageKey {
 
 impl PageKey {
     /// Returns a human-readable description of the page.
-    pub(crate) fn describe(&self) -> String {
+    pub(crate) fn format_page_description(&self) -> String {
         format!(
             "page of day {}, shard {}, source {}, group {}, times {} to {}",
             self.day, self.shard, self.source, self.group, self.min_time, self.max_time
@@ -166,8 +172,8 @@ pub(crate) enum StateRecordKind {
     Other,
 }
 
-/// Returns a description and the kind of the state record at `key`.
-pub(crate) fn describe_state_record(key: &[u8]) -> (String, StateRecordKind) {
+/// Returns a description and the kind of the shard state record at the database `key`.
+pub(crate) fn classify_shard_state_key(key: &[u8]) -> (String, StateRecordKind) {
     let read_u32 = |offset: usize| Some(u32::from_be_bytes(key.get(offset..offset + 4)?.try_into().ok()?));
     let (Some(shard), Some(kind)) = (read_u32(0), key.get(4)) else {
         return (format!("state record {key:02x?}"), StateRecordKind::Other);
@@ -215,9 +221,10 @@ pub(crate) fn day_of_key(key: &[u8]) -> Option<i64> {
     Some(i64::from((u32::from_be_bytes(bytes) ^ 1 << 31) as i32))
 }
 
-/// Returns the key of one part of a sealed index.
-pub(crate) fn index_key(day: i64, shard: ShardId, tenant: u32, part: u32) -> Vec<u8> {
-    let mut key = day_prefix(day, shard);
+/// Returns the database key of one record of a day's index. `part` selects the record, such as the
+/// label index or the series locations.
+pub(crate) fn day_index_key(day: i64, shard: ShardId, tenant: u32, part: u32) -> Vec<u8> {
+    let mut key = shard_day_key_prefix(day, shard);
     key.extend_from_slice(&tenant.to_be_bytes());
     key.extend_from_slice(&part.to_be_bytes());
     key
@@ -225,7 +232,7 @@ pub(crate) fn index_key(day: i64, shard: ShardId, tenant: u32, part: u32) -> Vec
 
 /// Returns the key of the record of a day file. It sorts after the day's other index keys.
 pub(crate) fn day_file_key(day: i64, shard: ShardId) -> Vec<u8> {
-    index_key(day, shard, u32::MAX, 2)
+    day_index_key(day, shard, u32::MAX, 2)
 }
 
 /// Returns the shard and day of a key built by [`day_file_key`], or `None` for any other key.

@@ -12,13 +12,13 @@ use super::keys::{self, StateKind};
 use super::persist::{Mark, STATE_VERSION};
 use crate::StorageError;
 use crate::codec::{DecodeError, Reader, decode_checksummed_record};
-use crate::entry::{decode_values, read_bucket, read_histogram};
+use crate::entry::{decode_histogram, decode_values, read_target_bucket_number};
 use crate::head::exemplars::{ExemplarBudget, NumberedExemplar};
 use crate::head::series::SeriesTable;
 use crate::head::source::{NO_SERIES, Slot, Source};
 use crate::head::tile::Tile;
 use crate::head::{Head, Tombstone};
-use crate::kv::{Family, Kv, scan_prefix};
+use crate::kv::{Family, Kv, for_each_key_with_prefix};
 use crate::page::{PageReader, PageScratch};
 use crate::retention::SeriesFloors;
 
@@ -26,7 +26,7 @@ use crate::retention::SeriesFloors;
 /// stay in the CPU cache.
 const INDEX_BATCH_SIZE: usize = 512;
 
-fn decode_mark_record(body: &[u8], head: &mut Head) -> Result<Mark, DecodeError> {
+fn decode_applied_index_record(body: &[u8], head: &mut Head) -> Result<Mark, DecodeError> {
     let mut reader = Reader::new(body);
     let mark = Mark {
         replica: reader.read_varint()?,
@@ -94,10 +94,10 @@ fn decode_source_record(body: &[u8]) -> Result<Source, DecodeError> {
         let start = reader.read_signed_varint()?;
         let newest = match reader.read_u8()? {
             0 => None,
-            1 => Some(Arc::new(read_histogram(&mut reader, None)?)),
+            1 => Some(Arc::new(decode_histogram(&mut reader, None)?)),
             _ => return Err(reader.invalid_field("newest histogram")),
         };
-        source.extras_mut().load_newest_sample(slot, start, newest);
+        source.histograms_and_start_timestamps_mut().load_newest_sample(slot, start, newest);
     }
 
     let tile_kind = reader.read_u8()?;
@@ -122,7 +122,7 @@ fn decode_source_record(body: &[u8]) -> Result<Source, DecodeError> {
     let mut data = SeriesData::default();
     for _ in 0..reader.read_count(1)? {
         let page = PageReader::open(reader.read_bytes()?).map_err(|_| reader.invalid_field("tile page"))?;
-        scratch.reset();
+        scratch.discard_decoded_columns();
         for (position, series) in page.iter_series().enumerate() {
             data.clear();
             page.read_series(position, TimeRange::ALL, &mut scratch, &mut data)
@@ -134,7 +134,9 @@ fn decode_source_record(body: &[u8]) -> Result<Source, DecodeError> {
                 tile.load_sample(series.slot, *timestamp, value.to_bits());
             }
             if !data.histograms.is_empty() || !data.starts.is_empty() || source.extras.is_some() {
-                source.extras_mut().load_open_tile(series.slot, &data);
+                source
+                    .histograms_and_start_timestamps_mut()
+                    .load_unsealed_histograms_and_start_timestamps(series.slot, &data);
             }
         }
     }
@@ -155,7 +157,8 @@ fn decode_series_record(body: &[u8]) -> Result<SeriesRecord, DecodeError> {
     let source = reader.read_varint32("source")?;
     let slot = reader.read_varint32("slot")?;
     let is_evicted = reader.read_u8()? != 0;
-    let labels = Labels::from_canonical(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
+    let labels =
+        Labels::from_canonical_bytes(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
     Ok(SeriesRecord { source, slot, is_evicted, labels })
 }
 
@@ -174,7 +177,8 @@ fn decode_exemplar_record(body: &[u8]) -> Result<NumberedExemplar, DecodeError> 
     let series_ref = reader.read_varint()?;
     let timestamp = reader.read_signed_varint()?;
     let value = f64::from_bits(reader.read_u64()?);
-    let labels = Labels::from_canonical(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
+    let labels =
+        Labels::from_canonical_bytes(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
     Ok(NumberedExemplar { number, series_ref, exemplar: Exemplar { labels, value, timestamp } })
 }
 
@@ -202,10 +206,11 @@ pub(crate) fn load_head(
         move |e: DecodeError| StorageError::corrupt(description, e.to_string())
     };
 
-    let Some(record) = kv.get(Family::State, &keys::state_prefix(shard, StateKind::Mark))? else {
+    let Some(record) = kv.get(Family::State, &keys::shard_state_key_prefix(shard, StateKind::Mark))? else {
         return Ok((head, Mark { replica: replica.0, ..Mark::default() }));
     };
-    let mark = decode_mark_record(&open("mark", &record)?, &mut head).map_err(corrupt_error("mark"))?;
+    let mark =
+        decode_applied_index_record(&open("mark", &record)?, &mut head).map_err(corrupt_error("mark"))?;
     if mark.replica != replica.0 {
         return Err(StorageError::Open {
             path: describe("data"),
@@ -213,128 +218,161 @@ pub(crate) fn load_head(
         });
     }
 
-    scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Source), |key, value| {
-        let id = u32_from_state_key(key)
-            .ok_or_else(|| StorageError::corrupt(describe("source"), "its key is too short"))?;
-        let source = decode_source_record(&open("source", value)?).map_err(corrupt_error("source"))?;
-        if source.tenant as usize >= head.tenants.len() {
-            return Err(StorageError::corrupt(describe("source"), "its tenant does not exist"));
-        }
-        head.source_by_key.insert((source.tenant, source.key), id);
-        head.sources.insert(id, source);
-        Ok(())
-    })?;
+    for_each_key_with_prefix(
+        kv,
+        Family::State,
+        &keys::shard_state_key_prefix(shard, StateKind::Source),
+        |key, value| {
+            let id = u32_id_from_record_key(key)
+                .ok_or_else(|| StorageError::corrupt(describe("source"), "its key is too short"))?;
+            let source = decode_source_record(&open("source", value)?).map_err(corrupt_error("source"))?;
+            if source.tenant as usize >= head.tenants.len() {
+                return Err(StorageError::corrupt(describe("source"), "its tenant does not exist"));
+            }
+            head.source_by_key.insert((source.tenant, source.key), id);
+            head.sources.insert(id, source);
+            Ok(())
+        },
+    )?;
 
     let active =
         head.sources.iter().map(|source| source.slots.len().saturating_sub(source.n_evicted as usize));
     head.series = SeriesTable::with_capacity(active.sum());
     let mut unindexed = Vec::new();
-    scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Series), |key, value| {
-        let record_name = "series";
-        let series_ref = u64_from_state_key(key)
-            .ok_or_else(|| StorageError::corrupt(describe(record_name), "its key is too short"))?;
-        if head.is_implausible_ref(series_ref) {
-            return Err(StorageError::corrupt(describe(record_name), "its ref is far beyond the last"));
-        }
-        // The closures `open` and `corrupt_error` allocate, so for the many series records they are
-        // called only after decoding has failed.
-        let record = decode_checksummed_record(STATE_VERSION, value)
-            .and_then(decode_series_record)
-            .or_else(|error| open(record_name, value).and(Err(corrupt_error(record_name)(error))))?;
+    for_each_key_with_prefix(
+        kv,
+        Family::State,
+        &keys::shard_state_key_prefix(shard, StateKind::Series),
+        |key, value| {
+            let record_name = "series";
+            let series_ref = u64_id_from_record_key(key)
+                .ok_or_else(|| StorageError::corrupt(describe(record_name), "its key is too short"))?;
+            if head.is_implausible_series_ref(series_ref) {
+                return Err(StorageError::corrupt(describe(record_name), "its ref is far beyond the last"));
+            }
+            // The closures `open` and `corrupt_error` allocate, so for the many series records they are
+            // called only after decoding has failed.
+            let record = decode_checksummed_record(STATE_VERSION, value)
+                .and_then(decode_series_record)
+                .or_else(|error| open(record_name, value).and(Err(corrupt_error(record_name)(error))))?;
 
-        let Some(source) = head.sources.get_mut(record.source) else {
-            return Err(StorageError::corrupt(describe(record_name), "its source does not exist"));
-        };
-        let Some(slot) = source.slots.get_mut(record.slot as usize).filter(|s| s.series == NO_SERIES) else {
-            return Err(StorageError::corrupt(describe(record_name), "its slot does not exist or is taken"));
-        };
-        let tenant = source.tenant;
-        let location = (record.source, record.slot);
-        slot.series =
-            head.series.insert_inactive((tenant, &record.labels), series_ref, location, record.is_evicted);
-        unindexed.push((tenant, slot.series, record.labels));
-        if unindexed.len() == INDEX_BATCH_SIZE {
-            add_series_to_label_indexes(&head, &mut unindexed);
-        }
-        Ok(())
-    })?;
+            let Some(source) = head.sources.get_mut(record.source) else {
+                return Err(StorageError::corrupt(describe(record_name), "its source does not exist"));
+            };
+            let Some(slot) = source.slots.get_mut(record.slot as usize).filter(|s| s.series == NO_SERIES)
+            else {
+                return Err(StorageError::corrupt(
+                    describe(record_name),
+                    "its slot does not exist or is taken",
+                ));
+            };
+            let tenant = source.tenant;
+            let location = (record.source, record.slot);
+            slot.series = head.series.insert_series_without_hash_index(
+                (tenant, &record.labels),
+                series_ref,
+                location,
+                record.is_evicted,
+            );
+            unindexed.push((tenant, slot.series, record.labels));
+            if unindexed.len() == INDEX_BATCH_SIZE {
+                add_series_to_label_indexes(&head, &mut unindexed);
+            }
+            Ok(())
+        },
+    )?;
 
     add_series_to_label_indexes(&head, &mut unindexed);
     // The series table was empty before loading, so the series ids are consecutive from 0.
-    (0..head.series.len() as u32).for_each(|sid| head.series.activate_series(sid));
+    (0..head.series.len() as u32).for_each(|sid| head.series.add_series_to_hash_index(sid));
 
-    load_targets(kv, shard, &mut head, &open, &corrupt_error)?;
+    load_scrape_targets(kv, shard, &mut head, &open, &corrupt_error)?;
     for (kind, record_name, read) in [
-        (StateKind::Fences, "fences", read_fences as fn(&[u8], &mut Head) -> _),
-        (StateKind::Retired, "retired sources", read_retired_sources),
-        (StateKind::SeriesFloors, "retention rules", read_series_floors),
+        (StateKind::Fences, "fences", read_scrape_ownership_fences as fn(&[u8], &mut Head) -> _),
+        (StateKind::Retired, "retired sources", read_retired_source_ids),
+        (StateKind::SeriesFloors, "retention rules", read_series_retention_floors),
     ] {
-        if let Some(record) = kv.get(Family::State, &keys::state_prefix(shard, kind))? {
+        if let Some(record) = kv.get(Family::State, &keys::shard_state_key_prefix(shard, kind))? {
             read(&open(record_name, &record)?, &mut head).map_err(corrupt_error(record_name))?;
         }
     }
 
-    scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Metadata), |key, value| {
-        let record_name = "metadata";
-        let tenant = u32_from_state_key(key).filter(|t| (*t as usize) < head.tenants.len());
-        let family = key.get(9..).and_then(|f| std::str::from_utf8(f).ok());
-        let (Some(tenant), Some(family)) = (tenant, family) else {
-            return Err(StorageError::corrupt(describe(record_name), "failed to decode its key"));
-        };
+    for_each_key_with_prefix(
+        kv,
+        Family::State,
+        &keys::shard_state_key_prefix(shard, StateKind::Metadata),
+        |key, value| {
+            let record_name = "metadata";
+            let tenant = u32_id_from_record_key(key).filter(|t| (*t as usize) < head.tenants.len());
+            let family = key.get(9..).and_then(|f| std::str::from_utf8(f).ok());
+            let (Some(tenant), Some(family)) = (tenant, family) else {
+                return Err(StorageError::corrupt(describe(record_name), "failed to decode its key"));
+            };
 
-        let body = open(record_name, value)?;
-        let mut reader = Reader::new(&body);
-        let read = |reader: &mut Reader<'_>| -> Result<MetricMetadata, DecodeError> {
-            let kind = MetricKind::from_number(u64::from(reader.read_u8()?));
-            let help = reader.read_str()?.to_owned();
-            let unit = reader.read_str()?.to_owned();
-            Ok(MetricMetadata { family: family.to_owned(), kind, help, unit })
-        };
-        let mut entries = vec![read(&mut reader).map_err(corrupt_error(record_name))?];
-        while !reader.is_empty() {
-            entries.push(read(&mut reader).map_err(corrupt_error(record_name))?);
-        }
-        head.metadata.load_family(tenant, family, entries);
-        Ok(())
-    })?;
+            let body = open(record_name, value)?;
+            let mut reader = Reader::new(&body);
+            let read = |reader: &mut Reader<'_>| -> Result<MetricMetadata, DecodeError> {
+                let kind = MetricKind::from_number(u64::from(reader.read_u8()?));
+                let help = reader.read_str()?.to_owned();
+                let unit = reader.read_str()?.to_owned();
+                Ok(MetricMetadata { family: family.to_owned(), kind, help, unit })
+            };
+            let mut entries = vec![read(&mut reader).map_err(corrupt_error(record_name))?];
+            while !reader.is_empty() {
+                entries.push(read(&mut reader).map_err(corrupt_error(record_name))?);
+            }
+            head.metadata.restore_metric_family_metadata(tenant, family, entries);
+            Ok(())
+        },
+    )?;
 
-    scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Tombstone), |key, value| {
-        let record_name = "tombstone";
-        let index = u64_from_state_key(key)
-            .ok_or_else(|| StorageError::corrupt(describe(record_name), "its key is too short"))?;
-        let body = open(record_name, value)?;
-        let mut reader = Reader::new(&body);
-        let mut read = || -> Result<Tombstone, DecodeError> {
-            let range =
-                TimeRange { after: reader.read_signed_varint()?, until: reader.read_signed_varint()? };
-            let refs = (0..reader.read_count(1)?)
-                .map(|_| reader.read_varint())
-                .collect::<Result<Arc<[u64]>, _>>()?;
-            Ok(Tombstone { index, range, refs })
-        };
-        Arc::make_mut(&mut head.tombstones).push(read().map_err(corrupt_error(record_name))?);
-        Ok(())
-    })?;
+    for_each_key_with_prefix(
+        kv,
+        Family::State,
+        &keys::shard_state_key_prefix(shard, StateKind::Tombstone),
+        |key, value| {
+            let record_name = "tombstone";
+            let index = u64_id_from_record_key(key)
+                .ok_or_else(|| StorageError::corrupt(describe(record_name), "its key is too short"))?;
+            let body = open(record_name, value)?;
+            let mut reader = Reader::new(&body);
+            let mut read = || -> Result<Tombstone, DecodeError> {
+                let range =
+                    TimeRange { after: reader.read_signed_varint()?, until: reader.read_signed_varint()? };
+                let refs = (0..reader.read_count(1)?)
+                    .map(|_| reader.read_varint())
+                    .collect::<Result<Arc<[u64]>, _>>()?;
+                Ok(Tombstone { index, range, refs })
+            };
+            Arc::make_mut(&mut head.tombstones).push(read().map_err(corrupt_error(record_name))?);
+            Ok(())
+        },
+    )?;
 
     let mut exemplars: BTreeMap<u32, Vec<(u32, NumberedExemplar)>> = BTreeMap::new();
-    scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Exemplar), |key, value| {
-        let record_name = "exemplar";
-        let tenant = u32_from_state_key(key).filter(|t| (*t as usize) < head.tenants.len());
-        let tenant =
-            tenant.ok_or_else(|| StorageError::corrupt(describe(record_name), "failed to decode its key"))?;
-        let numbered =
-            decode_exemplar_record(&open(record_name, value)?).map_err(corrupt_error(record_name))?;
-        if key.len() == LEGACY_EXEMPLAR_KEY_LEN {
-            // An exemplar with a legacy key is marked as changed, so that the next flush rewrites
-            // it under its new key.
-            head.changes.exemplars.push((tenant, numbered.number));
-            head.changes.legacy_exemplar_keys.push(key.to_vec());
-        }
-        let sid = head.series.find_any_by_ref(numbered.series_ref);
-        let source = sid.map_or(u32::MAX, |sid| head.series.source_and_slot(sid).0);
-        exemplars.entry(tenant).or_default().push((source, numbered));
-        Ok(())
-    })?;
+    for_each_key_with_prefix(
+        kv,
+        Family::State,
+        &keys::shard_state_key_prefix(shard, StateKind::Exemplar),
+        |key, value| {
+            let record_name = "exemplar";
+            let tenant = u32_id_from_record_key(key).filter(|t| (*t as usize) < head.tenants.len());
+            let tenant = tenant
+                .ok_or_else(|| StorageError::corrupt(describe(record_name), "failed to decode its key"))?;
+            let numbered =
+                decode_exemplar_record(&open(record_name, value)?).map_err(corrupt_error(record_name))?;
+            if key.len() == LEGACY_EXEMPLAR_KEY_LEN {
+                // An exemplar with a legacy key is marked as changed, so that the next flush rewrites
+                // it under its new key.
+                head.changes.exemplars.push((tenant, numbered.number));
+                head.changes.legacy_exemplar_keys.push(key.to_vec());
+            }
+            let sid = head.series.find_any_by_ref(numbered.series_ref);
+            let source = sid.map_or(u32::MAX, |sid| head.series.series_location_in_head(sid).0);
+            exemplars.entry(tenant).or_default().push((source, numbered));
+            Ok(())
+        },
+    )?;
 
     for (tenant, tenant_exemplars) in exemplars {
         head.exemplars.load_tenant_exemplars(tenant, tenant_exemplars);
@@ -347,31 +385,31 @@ fn add_series_to_label_indexes(head: &Head, series: &mut Vec<(u32, u32, Labels)>
     for run in series.chunk_by(|a, b| (a.0, a.1 + 1) == (b.0, b.1)) {
         let (tenant, first, _) = run[0];
         head.indexes[tenant as usize]
-            .write()
-            .insert_consecutive(first, run.iter().map(|(.., labels)| labels));
+            .write_lock_index()
+            .insert_consecutive_series(first, run.iter().map(|(.., labels)| labels));
     }
     series.clear();
 }
 
-fn read_retired_sources(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
+fn read_retired_source_ids(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     let mut reader = Reader::new(body);
     head.sources.next_id = head.sources.next_id.max(reader.read_varint32("source")?);
     while !reader.is_empty() {
-        head.mark_source_retired(reader.read_varint32("source")?);
+        head.mark_scrape_source_retired(reader.read_varint32("source")?);
     }
     Ok(())
 }
 
-fn read_series_floors(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
+fn read_series_retention_floors(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     head.series_floors = Arc::new(SeriesFloors::decode_from(&mut Reader::new(body))?);
     Ok(())
 }
 
-fn read_fences(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
+fn read_scrape_ownership_fences(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     let mut reader = Reader::new(body);
     for _ in 0..reader.read_count(3)? {
-        let buckets = vec![read_bucket(&mut reader)?];
-        head.fences.add_fence(&Fence {
+        let buckets = vec![read_target_bucket_number(&mut reader)?];
+        head.fences.add_scrape_fence(&Fence {
             buckets,
             epoch: reader.read_varint()?,
             from: reader.read_signed_varint()?,
@@ -380,11 +418,11 @@ fn read_fences(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     Ok(())
 }
 
-/// A function that verifies a state record and returns its body. Its first argument names the
-/// record in errors.
+/// A function that verifies a persisted record of a shard's head and returns its body. Its first
+/// argument names the record in errors.
 type OpenRecord<'a> = dyn Fn(&str, &[u8]) -> Result<Vec<u8>, StorageError> + 'a;
 
-fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
+fn load_scrape_targets<E: FnOnce(DecodeError) -> StorageError>(
     kv: &dyn Kv,
     shard: ShardId,
     head: &mut Head,
@@ -392,7 +430,7 @@ fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
     corrupt_error: &dyn Fn(&str) -> E,
 ) -> Result<(), StorageError> {
     let record_name = "targets";
-    if let Some(record) = kv.get(Family::State, &keys::state_prefix(shard, StateKind::Targets))? {
+    if let Some(record) = kv.get(Family::State, &keys::shard_state_key_prefix(shard, StateKind::Targets))? {
         let body = open(record_name, &record)?;
         let mut reader = Reader::new(&body);
         let mut read = || -> Result<(), DecodeError> {
@@ -402,23 +440,24 @@ fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
                 if number == 0 || number > 1 << 24 {
                     return Err(reader.invalid_field("target"));
                 }
-                head.targets.load_target(number, id, reader.read_signed_varint()?);
+                head.targets.restore_scrape_target(number, id, reader.read_signed_varint()?);
             }
             Ok(())
         };
         read().map_err(corrupt_error(record_name))?;
     }
 
-    let is_salvaged = kv.get(Family::State, &keys::state_prefix(shard, StateKind::Targets))?.is_none();
+    let is_salvaged =
+        kv.get(Family::State, &keys::shard_state_key_prefix(shard, StateKind::Targets))?.is_none();
     for id in head.sources.sorted_ids() {
         for slot in head.sources[id].slots.iter_mut().filter(|s| s.target != 0) {
             if is_salvaged {
-                // The targets record was corrupt and has been quarantined, so the slots no longer
-                // belong to a target.
+                // The record of scrape targets was corrupt and has been quarantined, so the series
+                // no longer belong to a target.
                 slot.target = 0;
                 continue;
             }
-            if !head.targets.load_slot_owner(slot.target, id) {
+            if !head.targets.restore_series_slot_owner(slot.target, id) {
                 return Err(StorageError::corrupt(
                     format!("{record_name} of shard {shard}"),
                     format!("a slot of source {id} refers to target {}, which does not exist", slot.target),
@@ -430,10 +469,10 @@ fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
     Ok(())
 }
 
-fn u32_from_state_key(key: &[u8]) -> Option<u32> {
+fn u32_id_from_record_key(key: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(key.get(5..9)?.try_into().ok()?))
 }
 
-fn u64_from_state_key(key: &[u8]) -> Option<u64> {
+fn u64_id_from_record_key(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(5..13)?.try_into().ok()?))
 }

@@ -1,4 +1,5 @@
-//! One shard's state machine: plan (leader), apply (every replica), flush, read, background work.
+//! One shard's Raft state machine: the leader plans log entries and every replica applies them.
+//! Also flushes, reads and background maintenance.
 //!
 //! | module | content |
 //! |---|---|
@@ -51,7 +52,7 @@ use write::planner::Planner;
 
 pub use compact::scrub::{CheckedUpTo, Digest, DigestBuilder};
 pub(crate) use compact::shared::SharedCompaction;
-pub(crate) use keys::{PageKey, StateRecordKind, day_file_key, describe_state_record, parse_day_file_key};
+pub(crate) use keys::{PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key};
 pub(crate) use load::source_id_of_series_record;
 pub(crate) use persist::STATE_VERSION;
 pub(crate) use read::page_cache::PageCache;
@@ -91,8 +92,8 @@ pub struct FlushStats {
     pub entry_bytes: u64,
     /// The number of active series. A flush writes the open rows of each one that received samples.
     pub series: u64,
-    /// Whether the shard should be flushed soon: a day cannot be sealed until then, or new
-    /// out-of-order samples will soon be blocked.
+    /// Whether the shard should be flushed soon: a past day's file cannot be written until then, or
+    /// new out-of-order samples will soon be blocked.
     pub is_urgent: bool,
 }
 
@@ -146,10 +147,11 @@ pub struct Shard {
     /// A lock that is held for reading while queries select series, and for writing while series
     /// are removed from memory and their ids are freed for reuse.
     selection_lock: RwLock<()>,
-    /// The buffers for sealing closed tiles into pages. Their lock is held while tiles are sealed.
+    /// The buffers for sealing (encoding) closed in-memory sample tiles into storage pages. Their
+    /// lock is held during that work.
     sealing: Mutex<TileScratch>,
-    /// The thread that seals closed tiles, so that the write that closes them does not have to
-    /// wait.
+    /// The thread that encodes closed tiles (in-memory sample blocks) into storage pages, so that
+    /// the write that closes them does not have to wait.
     sealer: OnceLock<Thread>,
     /// The state of background maintenance between steps. Locked while a step runs.
     maintenance: Mutex<compact::merge::MaintenanceState>,
@@ -187,8 +189,8 @@ const BLOCKED_READ_RETRY_DELAY: std::time::Duration = std::time::Duration::from_
 
 /// The number of series that long operations process before they release the shard's lock.
 const SERIES_PER_LOCK: usize = 2048;
-/// The minimum number of samples that applying an entry seals into pages itself, when closed tiles
-/// are not left to the background thread.
+/// The minimum number of samples that applying a log entry encodes from closed tiles (in-memory
+/// sample blocks) into storage pages, when that is not left to the background thread.
 const INLINE_SEAL_SAMPLES: usize = 1 << 18;
 /// The approximate memory of one series, in bytes.
 const SERIES_BYTES: u64 = 1 << 10;
@@ -220,7 +222,7 @@ impl Shard {
         })?;
 
         let days = Days::load(&*kv, &files)?;
-        days.record_load(
+        days.record_shard_loaded_at_log_index(
             mark.index,
             &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days_with_samples())).collect(),
         );
@@ -273,17 +275,17 @@ impl Shard {
     /// qualifies. The leader calls this once per term, after the term's first entry is applied and
     /// before it plans the first entry.
     pub fn begin_term(&self, incarnation: u64) {
-        self.planner.lock().begin_term(incarnation);
+        self.planner.lock().reset_for_new_leader_term(incarnation);
     }
 
     /// Plans one log entry for all `batches`, on the leader. Successive plans need not wait for
     /// earlier ones to be applied, but must be proposed in order; a plan that is never proposed is
-    /// harmless. `now_ms` is written into the entry and becomes the shard's clock.
-    pub fn plan_entry(&self, batches: &[Arc<ShardBatch>], now_ms: i64) -> Plan {
+    /// harmless. `now_ms` is written into the entry, and replicas use it as the current time.
+    pub fn plan_raft_write_entry(&self, batches: &[Arc<ShardBatch>], now_ms: i64) -> Plan {
         let mut planner = self.planner.lock();
         #[cfg(feature = "seeded_bugs")]
         {
-            planner.ignores_stored = self.has_retry_appends_twice_bug();
+            planner.ignores_stored = self.is_seeded_double_append_bug_enabled();
             let bug = self.config.log.as_ref().and_then(|log| log.seeded_bug());
             planner.ignores_fences = bug == Some(crate::log::SeededBug::UncheckedFence);
         }
@@ -292,24 +294,31 @@ impl Shard {
         let head = &state.head;
         let mut lookup = SampleLookup::new(self, head, &state.spans);
         let shared = (&*self.out_of_order, &self.metrics);
-        planner.plan_entry(head, batches, now_ms, self.config.max_out_of_order_samples, shared, &mut lookup)
+        planner.plan_log_entry_for_batches(
+            head,
+            batches,
+            now_ms,
+            self.config.max_out_of_order_samples,
+            shared,
+            &mut lookup,
+        )
     }
 
     /// Returns the status of the HA pairs that wrote while this replica was the leader.
     pub(crate) fn ha_pair_statuses(&self, now_ms: i64) -> Vec<HaPairStatus> {
-        self.planner.lock().pairs.pair_statuses(self.id, now_ms)
+        self.planner.lock().pairs.ha_pair_statuses(self.id, now_ms)
     }
 
     /// Returns whether the seeded bug `RetryAppendsTwice` is enabled.
     #[cfg(feature = "seeded_bugs")]
-    fn has_retry_appends_twice_bug(&self) -> bool {
+    fn is_seeded_double_append_bug_enabled(&self) -> bool {
         let bug = self.config.log.as_ref().and_then(|log| log.seeded_bug());
         bug == Some(crate::log::SeededBug::RetryAppendsTwice)
     }
 
     /// Returns the shard's epoch and range of placement keys according to its own log, or `None` if
     /// they are not set yet.
-    pub fn placement_range(&self) -> Option<(Epoch, u64, u64)> {
+    pub fn placement_key_range(&self) -> Option<(Epoch, u64, u64)> {
         let state = self.state.read();
         state.head.range.map(|(first, last)| (Epoch(state.head.epoch), first, last))
     }
@@ -328,7 +337,7 @@ impl Shard {
     ) -> Result<Vec<ShardReport>, StorageError> {
         // Find the expired series before taking the lock, because this reads the indexes of stored
         // days.
-        let expired = crate::entry::expired_deletion_end_time(entry)
+        let expired = crate::entry::decode_retention_deletion_end_time(entry)
             .map(|until| self.expired_series_refs(until))
             .transpose()?;
 
@@ -345,14 +354,14 @@ impl Shard {
         }
         #[cfg(feature = "seeded_bugs")]
         if let (Some(log), Ok((head, _))) = (&self.config.log, crate::entry::decode(entry))
-            && log.is_skipped_by_clock_bug(head.now_ms)
+            && log.should_seeded_clock_bug_skip_entry(head.now_ms)
         {
-            state.set_applied_mark(index, mark);
+            state.set_applied_raft_state(index, mark);
             return Ok(Vec::new());
         }
         #[cfg(feature = "seeded_bugs")]
         {
-            state.apply_scratch.rows.appends_twice = self.has_retry_appends_twice_bug();
+            state.apply_scratch.rows.appends_twice = self.is_seeded_double_append_bug_enabled();
         }
 
         let active_before = state.head.active_series_count();
@@ -360,7 +369,7 @@ impl Shard {
         let visibility_before =
             (state.head.tombstones.len(), state.head.floor, Arc::clone(&state.head.series_floors));
         let applied =
-            match write::apply::apply_entry(&mut state.head, index.0, entry, &mut state.apply_scratch) {
+            match write::apply::apply_log_entry(&mut state.head, index.0, entry, &mut state.apply_scratch) {
                 Ok(applied) => applied,
                 Err(error) => {
                     state.apply_error = Some(error.to_string());
@@ -381,21 +390,21 @@ impl Shard {
                 }
             };
 
-        if let Some(last_ref) = crate::entry::last_deleted_ref(entry) {
-            state.replacements.track_deletion(last_ref);
+        if let Some(last_ref) = crate::entry::decode_last_deleted_series_ref(entry) {
+            state.replacements.update_pending_sample_replacements(last_ref);
         }
-        state.set_applied_mark(index, mark);
+        state.set_applied_raft_state(index, mark);
         state.entries += 1;
         state.entry_bytes += entry.len() as u64;
         let active_after = state.head.active_series_count();
         let has_closed_tiles = !state.head.closed_queue.is_empty();
 
-        self.days.mark_unsealed(&applied.days);
-        self.record_changed_days(&state.head, &applied.days, visibility_before, index.0);
+        self.days.mark_days_unsealed(&applied.days);
+        self.record_days_changed_by_log_entry(&state.head, &applied.days, visibility_before, index.0);
         drop(guard);
         match self.sealer.get() {
             Some(sealer) if has_closed_tiles && !has_seal_backlog => sealer.unpark(),
-            _ if has_closed_tiles => self.seal_closed_tiles(INLINE_SEAL_SAMPLES, false),
+            _ if has_closed_tiles => self.encode_closed_tiles_into_pages(INLINE_SEAL_SAMPLES, false),
             _ => {}
         }
 
@@ -417,21 +426,22 @@ impl Shard {
         if !applied.is_write {
             return Ok(Vec::new());
         }
-        let reports = self.planner.lock().complete_plan(
+        let reports = self.planner.lock().complete_write_reports_after_apply(
             applied.header.incarnation,
             applied.header.plan,
             &applied.batches,
         );
-        Ok(reports
-            .unwrap_or_else(|| applied.batches.iter().map(write::outcome::BatchOutcome::to_report).collect()))
+        Ok(reports.unwrap_or_else(|| {
+            applied.batches.iter().map(write::outcome::BatchOutcome::to_write_report).collect()
+        }))
     }
 
     /// Advances the applied index and stores the Raft state `mark` for a log entry that does not
     /// affect the state machine (a blank or membership entry).
-    pub fn advance_applied_mark(&self, index: LogIndex, mark: &[u8]) {
+    pub fn advance_applied_raft_state(&self, index: LogIndex, mark: &[u8]) {
         let mut state = self.state.write();
         if !state.mark.has_applied || index.0 > state.mark.index {
-            state.set_applied_mark(index, mark);
+            state.set_applied_raft_state(index, mark);
             state.entries += 1;
         }
     }
@@ -439,20 +449,20 @@ impl Shard {
     /// Returns the last applied log index whose effect survives a crash without the WAL, and the
     /// Raft state (mark) stored with it. The log may be purged up to that index. The mark is empty
     /// if nothing was ever flushed.
-    pub fn durable_mark(&self) -> (LogIndex, Vec<u8>) {
+    pub fn durable_raft_state(&self) -> (LogIndex, Vec<u8>) {
         let durable = self.durable.lock();
         (LogIndex(durable.0), durable.1.clone())
     }
 
     /// Returns the index of the last applied log entry and the Raft state (mark) stored with it.
     /// The mark is empty if nothing was ever applied.
-    pub fn applied_mark(&self) -> (LogIndex, Vec<u8>) {
+    pub fn applied_raft_state(&self) -> (LogIndex, Vec<u8>) {
         let state = self.state.read();
         (LogIndex(state.mark.index), state.mark.bytes.clone())
     }
 
     /// Returns the amount of unflushed data.
-    pub fn flush_stats(&self) -> FlushStats {
+    pub fn unflushed_data_stats(&self) -> FlushStats {
         let state = self.state.read();
         let changes = &state.head.changes;
         let evicted_bytes =
@@ -475,7 +485,7 @@ impl Shard {
             let flushed = self.kv.flush();
             pending.finish(flushed)?;
         }
-        Ok(self.durable_mark().0)
+        Ok(self.durable_raft_state().0)
     }
 
     /// Writes all changes to the database without making them durable. Returns `None` if nothing
@@ -486,10 +496,10 @@ impl Shard {
             return Ok(None);
         }
 
-        let mut state = self.seal_all_and_lock_state();
+        let mut state = self.encode_closed_tiles_and_lock_shard();
         let mark = state.mark.clone();
         let entries = (std::mem::take(&mut state.entries), std::mem::take(&mut state.entry_bytes));
-        let image = FlushImage::take_from_head(&mut state.head, mark);
+        let image = FlushImage::take_unflushed_changes_from_head(&mut state.head, mark);
         drop(state);
 
         let mut pending = PendingFlush { _guard: guard, shard: self, image, entries };
@@ -503,17 +513,17 @@ impl Shard {
             return Err(log_error());
         }
 
-        let mut batch = pending.image.build_batch(self.id);
+        let mut batch = pending.image.build_flush_write_batch(self.id);
         for series in pending.image.series.chunks(SERIES_PER_LOCK) {
             persist::put_series_records(&self.state.read().head, self.id, series, &mut batch);
         }
 
         // Register the time spans and days of the new pages before the pages become readable, so
         // that no reader skips one.
-        let spans = self.page_spans();
-        pending.image.page_keys.iter().for_each(|key| spans.add_page(key));
-        for day in self.days.record_new_pages(&pending.image.days) {
-            let key = keys::index_key(day, self.id, days::SEAL_TENANT, days::PART_REVIVED);
+        let spans = self.stored_page_time_spans();
+        pending.image.page_keys.iter().for_each(|key| spans.record_page_time_span(key));
+        for day in self.days.record_pages_added_to_days(&pending.image.days) {
+            let key = keys::day_index_key(day, self.id, days::SEAL_TENANT, days::PART_REVIVED);
             batch.put(Family::Index, key, crate::codec::encode_checksummed_record(1, b"revived"));
         }
 
@@ -535,7 +545,7 @@ impl Shard {
 
     /// Returns the time spans of the stored pages. They are not replaced while `flush_lock` or
     /// `maintenance` is held.
-    fn page_spans(&self) -> Arc<Spans> {
+    fn stored_page_time_spans(&self) -> Arc<Spans> {
         Arc::clone(&self.state.read().spans)
     }
 
@@ -554,12 +564,12 @@ impl Shard {
 
     /// Makes reads fail with `reason`, including reads in progress, or allows them again if it is
     /// `None`. Installing a snapshot from another node also allows reads again.
-    pub fn block_reads(&self, reason: Option<String>) {
+    pub fn set_read_rejection_reason(&self, reason: Option<String>) {
         self.state.write().read_block_reason = reason;
     }
 
     /// Locks the state for a read. Fails while reads are blocked.
-    fn readable_state(&self) -> Result<parking_lot::RwLockReadGuard<'_, State>, Failure> {
+    fn lock_state_unless_reads_blocked(&self) -> Result<parking_lot::RwLockReadGuard<'_, State>, Failure> {
         let state = self.state.read();
         match &state.read_block_reason {
             None => Ok(state),
@@ -569,7 +579,7 @@ impl Shard {
 
     /// Returns the state hash at `index`, if that is the index at which the state was loaded or one
     /// of the last thousand entries applied since.
-    pub fn state_hash_at(&self, index: LogIndex) -> Option<u64> {
+    pub fn state_hash_at_log_index(&self, index: LogIndex) -> Option<u64> {
         let state = self.state.read();
         let position = state.recent_hashes.binary_search_by_key(&index.0, |(index, _)| *index).ok()?;
         state.recent_hashes.get(position).map(|(_, hash)| *hash)
@@ -600,7 +610,7 @@ impl State {
         }
     }
 
-    fn set_applied_mark(&mut self, index: LogIndex, mark: &[u8]) {
+    fn set_applied_raft_state(&mut self, index: LogIndex, mark: &[u8]) {
         self.mark.has_applied = true;
         self.mark.index = index.0;
         self.mark.bytes.clear();
@@ -623,14 +633,14 @@ impl PendingFlush<'_> {
                 shard.metrics.flushed_bytes.inc_by(image.page_bytes);
                 *shard.durable.lock() = (image.mark.index, image.mark.bytes.clone());
                 image.remove_flushed_data(&mut state.head);
-                state.unfinalized_evictions = image.unfinalized_evictions();
+                state.unfinalized_evictions = image.series_ids_with_unfinalized_eviction();
                 drop(state);
                 shard.newly_flushed_pages.lock().append(&mut image.page_keys);
                 Ok(())
             }
             Err(error) => {
                 shard.metrics.flush_failures.inc();
-                image.restore_changes(&mut state.head);
+                image.restore_unflushed_changes_to_head(&mut state.head);
                 state.entries += entries.0;
                 state.entry_bytes += entries.1;
                 Err(error)

@@ -1,6 +1,6 @@
 //! Flushes a shard: the database records that represent a head. `FORMAT.md` specifies them, and `load.rs` reads them.
 //!
-//! A flush takes an image of the changes under a short lock ([`FlushImage::take_from_head`]),
+//! A flush takes an image of the changes under a short lock ([`FlushImage::take_unflushed_changes_from_head`]),
 //! encodes it outside the lock, and then removes the data that became durable from the head
 //! ([`FlushImage::remove_flushed_data`]).
 
@@ -11,12 +11,12 @@ use model::seam::SeriesData;
 use model::{LogIndex, MetricMetadata, ShardId};
 
 use super::keys::{self, PageKey, StateKind};
-use crate::codec::{encode_checksummed_record, put_bytes, put_signed_varint, put_varint};
-use crate::entry::{encode_values, put_histogram};
+use crate::codec::{encode_checksummed_record, put_length_prefixed_bytes, put_signed_varint, put_varint};
+use crate::entry::{encode_histogram, encode_values};
 use crate::head::exemplars::NumberedExemplar;
 use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
-use crate::head::source::{NEVER, OpenSamples, SealedPage, Slot, TileScratch, build_pages};
+use crate::head::source::{NEVER, OpenSamples, SealedPage, Slot, TileScratch, encode_samples_into_pages};
 use crate::head::tile::Tile;
 use crate::head::{Changes, Head, Tombstone, day_of};
 use crate::kv::{Batch, Family};
@@ -37,7 +37,7 @@ pub(crate) struct Mark {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// A copy of a source's state as of the start of a flush.
+/// A copy of the head's state for one source (the series of one target) as of the start of a flush.
 struct SourceImage {
     id: u32,
     tenant: u32,
@@ -73,12 +73,13 @@ pub(crate) struct FlushImage {
     sources: Vec<SourceImage>,
     /// The changed series, which [`put_series_records`] writes.
     pub(crate) series: Vec<ChangedSeries>,
-    /// The encoded records that exist once per shard, such as targets and fences, if they changed.
+    /// The encoded records that exist once per shard, such as the last scrape times and the scrape
+    /// ownership fences, if they changed.
     single_records: Vec<(StateKind, Vec<u8>)>,
     metadata: Vec<(Vec<u8>, Vec<u8>)>,
     tombstones: Vec<Tombstone>,
     exemplars: Vec<(u32, NumberedExemplar)>,
-    /// The tenants and numbers of evicted exemplars.
+    /// The tenant number and exemplar number of each evicted exemplar.
     removed_exemplars: Vec<(u32, u64)>,
     /// The days to which the flush adds pages.
     pub(crate) days: BTreeSet<i64>,
@@ -86,14 +87,15 @@ pub(crate) struct FlushImage {
     pub(crate) page_keys: Vec<PageKey>,
     /// The total size in bytes of the pages that the flush writes.
     pub(crate) page_bytes: u64,
-    /// Whether a log entry had finalized all series evictions when the flush began.
+    /// Whether, when the flush began, a log entry had finalized all series evictions, so that no
+    /// later entry refers to the evicted series.
     are_evictions_finalized: bool,
 }
 
 impl FlushImage {
-    /// Takes the head's changes and marks the head as unchanged. The head must have no closed
-    /// tiles.
-    pub(crate) fn take_from_head(head: &mut Head, mark: Mark) -> Self {
+    /// Takes the head's unflushed changes and marks the head as unchanged. The head must have no
+    /// closed tiles (samples waiting to be sealed into chunks).
+    pub(crate) fn take_unflushed_changes_from_head(head: &mut Head, mark: Mark) -> Self {
         debug_assert!(head.closed_queue.is_empty(), "closed tiles must be sealed before a flush");
         let changes = std::mem::take(&mut head.changes);
         let mut sources = Vec::with_capacity(changes.sources.len());
@@ -128,10 +130,10 @@ impl FlushImage {
         let series = changes.series.iter().map(changed).collect();
 
         let single_records = [
-            changes.targets.then(|| (StateKind::Targets, encode_targets(head))),
-            changes.fences.then(|| (StateKind::Fences, encode_fences(head))),
-            changes.retired.then(|| (StateKind::Retired, encode_retired_sources(head))),
-            changes.series_floors.then(|| (StateKind::SeriesFloors, encode_series_floors(head))),
+            changes.targets.then(|| (StateKind::Targets, encode_last_scrape_times(head))),
+            changes.fences.then(|| (StateKind::Fences, encode_scrape_ownership_fences(head))),
+            changes.retired.then(|| (StateKind::Retired, encode_retired_source_ids(head))),
+            changes.series_floors.then(|| (StateKind::SeriesFloors, encode_series_retention_floors(head))),
         ];
         let metadata = changes
             .metadata
@@ -139,7 +141,7 @@ impl FlushImage {
             .map(|(tenant, family)| {
                 (
                     metadata_key(*tenant, family),
-                    encode_metadata(head.metadata.family_entries(*tenant, family)),
+                    encode_metadata(head.metadata.metadata_of_metric_family(*tenant, family)),
                 )
             })
             .collect();
@@ -151,9 +153,9 @@ impl FlushImage {
             .iter()
             .filter_map(|(tenant, number)| Some((*tenant, head.exemplars.get(*tenant, *number)?.clone())))
             .collect();
-        let removed_exemplars = head.exemplars.take_removed();
+        let removed_exemplars = head.exemplars.take_removed_exemplar_ids();
 
-        let mark_record = encode_mark(head, &mark);
+        let mark_record = encode_raft_state_and_head_counters(head, &mark);
         Self {
             mark,
             mark_record,
@@ -173,7 +175,7 @@ impl FlushImage {
     }
 
     /// Encodes all changes of the flush, except the series records, into one database batch.
-    pub(crate) fn build_batch(&mut self, shard: ShardId) -> Batch {
+    pub(crate) fn build_flush_write_batch(&mut self, shard: ShardId) -> Batch {
         let mut batch = Batch::default();
         let mut scratch = TileScratch::default();
         let mut builder = PageBuilder::new();
@@ -220,20 +222,20 @@ impl FlushImage {
                 );
             }
 
-            let key = keys::state_key_u32(shard, StateKind::Source, source.id);
-            batch.put(Family::State, key, encode_source(source, &mut scratch));
+            let key = keys::shard_state_key_with_u32_id(shard, StateKind::Source, source.id);
+            batch.put(Family::State, key, encode_target_head_state(source, &mut scratch));
         }
 
         for (kind, record) in self.single_records.drain(..) {
-            batch.put(Family::State, keys::state_prefix(shard, kind), record);
+            batch.put(Family::State, keys::shard_state_key_prefix(shard, kind), record);
         }
         for (suffix, record) in std::mem::take(&mut self.metadata) {
-            let mut key = keys::state_prefix(shard, StateKind::Metadata);
+            let mut key = keys::shard_state_key_prefix(shard, StateKind::Metadata);
             key.extend_from_slice(&suffix);
             batch.put(Family::State, key, record);
         }
         for tombstone in std::mem::take(&mut self.tombstones) {
-            let key = keys::state_key_u64(shard, StateKind::Tombstone, tombstone.index);
+            let key = keys::shard_state_key_with_u64_id(shard, StateKind::Tombstone, tombstone.index);
             batch.put(Family::State, key, encode_tombstone(&tombstone));
         }
 
@@ -253,14 +255,14 @@ impl FlushImage {
 
         batch.put(
             Family::State,
-            keys::state_prefix(shard, StateKind::Mark),
+            keys::shard_state_key_prefix(shard, StateKind::Mark),
             std::mem::take(&mut self.mark_record),
         );
         batch
     }
 
-    /// Removes the flushed data from the head once the batch is durable. The memory is freed with
-    /// the image, outside the lock.
+    /// Removes the flushed data from the head once the database write is durable. The memory is
+    /// freed with the flush's copy of the data, outside the shard's lock.
     pub(crate) fn remove_flushed_data(&mut self, head: &mut Head) {
         for image in &mut self.sources {
             let source = &mut head.sources[image.id];
@@ -271,7 +273,7 @@ impl FlushImage {
             source.sealed = rest;
             if image.out_of_order.is_some() {
                 let unflushed = |samples: &Arc<OutOfOrderSamples>| {
-                    samples.clone_matching(|s| s.sequence > self.mark.index)
+                    samples.clone_matching_samples(|s| s.sequence > self.mark.index)
                 };
                 source.out_of_order = source.out_of_order.as_ref().and_then(unflushed);
             }
@@ -280,7 +282,7 @@ impl FlushImage {
 
     /// Returns the ids of the series that are stored as evicted but that log entries may still
     /// refer to.
-    pub(crate) fn unfinalized_evictions(&self) -> Vec<u32> {
+    pub(crate) fn series_ids_with_unfinalized_eviction(&self) -> Vec<u32> {
         let unfinalized =
             self.series.iter().filter(|series| series.is_evicted && !self.are_evictions_finalized);
         unfinalized.map(|series| series.sid).collect()
@@ -288,9 +290,9 @@ impl FlushImage {
 
     /// Marks everything that a failed flush had taken from the head as changed again, so that the
     /// next flush writes it.
-    pub(crate) fn restore_changes(self, head: &mut Head) {
+    pub(crate) fn restore_unflushed_changes_to_head(self, head: &mut Head) {
         for id in self.changes.sources {
-            head.mark_source_changed(id);
+            head.mark_target_source_unflushed(id);
         }
 
         let changes = &mut head.changes;
@@ -304,7 +306,7 @@ impl FlushImage {
         changes.series_floors |= self.changes.series_floors;
         changes.tombstones.extend(self.changes.tombstones);
 
-        head.exemplars.restore_removed(self.removed_exemplars);
+        head.exemplars.restore_removed_exemplar_ids(self.removed_exemplars);
         let changes = &mut head.changes;
         changes.n_evicted += self.changes.n_evicted;
         changes.sealed_bytes += self.changes.sealed_bytes;
@@ -312,8 +314,8 @@ impl FlushImage {
     }
 }
 
-/// Builds pages by day and group from a source's out-of-order samples, keeping the first value at
-/// each timestamp.
+/// Builds storage pages, by day and group of 64 series, from one target's out-of-order samples,
+/// keeping the first value at each timestamp.
 fn build_out_of_order_pages(
     unsorted: &[OutOfOrderSample],
     index: u64,
@@ -331,14 +333,14 @@ fn build_out_of_order_pages(
         let series: Vec<&[OutOfOrderSample]> = group_samples.chunk_by(|a, b| a.slot == b.slot).collect();
         let max_rows = series.iter().map(|s| s.len()).max().unwrap_or(0);
         for part in 0..max_rows.div_ceil(MAX_ROWS) {
-            builder.begin_page(PageMeta::out_of_order(LogIndex(index)));
+            builder.begin_page(PageMeta::for_out_of_order_samples(LogIndex(index)));
             for samples in &series {
                 let end = samples.len().min((part + 1) * MAX_ROWS);
                 let Some(samples) = samples.get(part * MAX_ROWS..end).filter(|s| !s.is_empty()) else {
                     continue;
                 };
                 let mut data = SeriesData::default();
-                samples.iter().for_each(|sample| sample.append_to(&mut data));
+                samples.iter().for_each(|sample| sample.append_to_series(&mut data));
                 let input = SeriesInput {
                     slot: samples[0].slot,
                     timestamps: &data.timestamps,
@@ -351,7 +353,7 @@ fn build_out_of_order_pages(
             }
 
             let mut bytes = Vec::new();
-            if let Ok(summary) = builder.finish(&mut bytes) {
+            if let Ok(summary) = builder.finish_page(&mut bytes) {
                 emit_page(
                     day_of(group_samples[0].timestamp),
                     group_of(&group_samples[0]),
@@ -363,12 +365,12 @@ fn build_out_of_order_pages(
     }
 }
 
-fn encode_mark(head: &Head, mark: &Mark) -> Vec<u8> {
+fn encode_raft_state_and_head_counters(head: &Head, mark: &Mark) -> Vec<u8> {
     let mut out = Vec::new();
     put_varint(&mut out, mark.replica);
     out.push(u8::from(mark.has_applied));
     put_varint(&mut out, mark.index);
-    put_bytes(&mut out, &mark.bytes);
+    put_length_prefixed_bytes(&mut out, &mark.bytes);
 
     put_varint(&mut out, head.next_ref);
     put_signed_varint(&mut out, head.clock);
@@ -386,12 +388,12 @@ fn encode_mark(head: &Head, mark: &Mark) -> Vec<u8> {
     out.extend_from_slice(&head.hash.to_le_bytes());
     put_varint(&mut out, head.tenants.len() as u64);
     for tenant in &head.tenants {
-        put_bytes(&mut out, tenant.as_str().as_bytes());
+        put_length_prefixed_bytes(&mut out, tenant.as_str().as_bytes());
     }
     encode_checksummed_record(STATE_VERSION, &out)
 }
 
-fn encode_source(source: &SourceImage, scratch: &mut TileScratch) -> Vec<u8> {
+fn encode_target_head_state(source: &SourceImage, scratch: &mut TileScratch) -> Vec<u8> {
     let mut out = Vec::with_capacity(source.slots.len() * 4 + 64);
     put_varint(&mut out, u64::from(source.tenant));
     out.extend_from_slice(&source.key.to_le_bytes());
@@ -427,7 +429,7 @@ fn encode_source(source: &SourceImage, scratch: &mut TileScratch) -> Vec<u8> {
         put_signed_varint(&mut out, start);
         out.push(u8::from(histogram.is_some()));
         if let Some(histogram) = histogram {
-            put_histogram(None, histogram, &mut out);
+            encode_histogram(None, histogram, &mut out);
         }
     }
 
@@ -435,7 +437,7 @@ fn encode_source(source: &SourceImage, scratch: &mut TileScratch) -> Vec<u8> {
         None => out.push(0),
         Some(tile) => {
             out.push(if tile.is_sparse() { 2 } else { 1 });
-            put_varint(&mut out, tile.n_slots() as u64);
+            put_varint(&mut out, tile.n_series_slots() as u64);
             let timestamps = tile.row_timestamps();
             put_varint(&mut out, timestamps.len() as u64);
             let mut last = 0i64;
@@ -445,13 +447,15 @@ fn encode_source(source: &SourceImage, scratch: &mut TileScratch) -> Vec<u8> {
             }
 
             let everything = i64::MIN..=i64::MAX;
-            let meta = PageMeta::in_order(LogIndex(0));
+            let meta = PageMeta::for_in_order_samples(LogIndex(0));
             let mut pages = Vec::new();
             let open = OpenSamples { tile, extras: source.extras.as_deref() };
-            build_pages(open, tile.n_slots(), &everything, meta, scratch, |page| pages.push(page.bytes));
+            encode_samples_into_pages(open, tile.n_series_slots(), &everything, meta, scratch, |page| {
+                pages.push(page.bytes)
+            });
             put_varint(&mut out, pages.len() as u64);
             for page in pages {
-                put_bytes(&mut out, &page);
+                put_length_prefixed_bytes(&mut out, &page);
             }
         }
     }
@@ -465,18 +469,18 @@ pub(crate) fn put_series_records(head: &Head, shard: ShardId, series: &[ChangedS
     for ChangedSeries { sid, series_ref, is_evicted } in series {
         out.clear();
         labels.clear();
-        let (source, slot) = head.series.source_and_slot(*sid);
+        let (source, slot) = head.series.series_location_in_head(*sid);
         put_varint(&mut out, u64::from(source));
         put_varint(&mut out, u64::from(slot));
         out.push(u8::from(*is_evicted));
         head.indexes[head.series.tenant_number(*sid) as usize].append_label_bytes(*sid, &mut labels);
-        put_bytes(&mut out, &labels);
-        let key = keys::state_key_u64(shard, StateKind::Series, *series_ref);
+        put_length_prefixed_bytes(&mut out, &labels);
+        let key = keys::shard_state_key_with_u64_id(shard, StateKind::Series, *series_ref);
         batch.put(Family::State, key, encode_checksummed_record(STATE_VERSION, &out));
     }
 }
 
-fn encode_targets(head: &Head) -> Vec<u8> {
+fn encode_last_scrape_times(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
     let targets: Vec<_> = head.targets.iter().collect();
     put_varint(&mut out, targets.len() as u64);
@@ -488,7 +492,7 @@ fn encode_targets(head: &Head) -> Vec<u8> {
     encode_checksummed_record(STATE_VERSION, &out)
 }
 
-fn encode_fences(head: &Head) -> Vec<u8> {
+fn encode_scrape_ownership_fences(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
     put_varint(&mut out, head.fences.iter().count() as u64);
     for (bucket, epoch, from) in head.fences.iter() {
@@ -499,7 +503,7 @@ fn encode_fences(head: &Head) -> Vec<u8> {
     encode_checksummed_record(STATE_VERSION, &out)
 }
 
-fn encode_retired_sources(head: &Head) -> Vec<u8> {
+fn encode_retired_source_ids(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
     for id in [&head.sources.next_id].into_iter().chain(&head.sources.retired) {
         put_varint(&mut out, u64::from(*id));
@@ -507,7 +511,7 @@ fn encode_retired_sources(head: &Head) -> Vec<u8> {
     encode_checksummed_record(STATE_VERSION, &out)
 }
 
-fn encode_series_floors(head: &Head) -> Vec<u8> {
+fn encode_series_retention_floors(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
     head.series_floors.encode_into(&mut out);
     encode_checksummed_record(STATE_VERSION, &out)
@@ -525,14 +529,14 @@ fn encode_metadata(entries: &[MetricMetadata]) -> Vec<u8> {
     let mut out = Vec::new();
     for item in entries {
         out.push(item.kind as u8);
-        put_bytes(&mut out, item.help.as_bytes());
-        put_bytes(&mut out, item.unit.as_bytes());
+        put_length_prefixed_bytes(&mut out, item.help.as_bytes());
+        put_length_prefixed_bytes(&mut out, item.unit.as_bytes());
     }
     encode_checksummed_record(STATE_VERSION, &out)
 }
 
 fn exemplar_key(shard: ShardId, tenant: u32, number: u64) -> Vec<u8> {
-    let mut key = keys::state_key_u32(shard, StateKind::Exemplar, tenant);
+    let mut key = keys::shard_state_key_with_u32_id(shard, StateKind::Exemplar, tenant);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }
@@ -544,7 +548,7 @@ fn encode_exemplar(numbered: &NumberedExemplar) -> Vec<u8> {
     put_varint(&mut out, *series_ref);
     put_signed_varint(&mut out, exemplar.timestamp);
     out.extend_from_slice(&exemplar.value.to_bits().to_le_bytes());
-    put_bytes(&mut out, exemplar.labels.as_bytes());
+    put_length_prefixed_bytes(&mut out, exemplar.labels.as_bytes());
     encode_checksummed_record(STATE_VERSION, &out)
 }
 

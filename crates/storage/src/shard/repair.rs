@@ -8,7 +8,7 @@ use model::{Code, Failure};
 use super::Shard;
 use crate::StorageError;
 use crate::day_file::{DayFile, FileId, format_date};
-use crate::transfer::{IncomingState, PieceSink, send_file};
+use crate::transfer::{IncomingState, PieceSink, send_day_file};
 
 /// A day file that is corrupt, truncated or missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl Shard {
 
     /// Returns a description of the first corruption found in the shard's data other than its day
     /// files.
-    pub fn first_record_corruption(&self) -> Option<String> {
+    pub fn first_corruption_outside_day_files(&self) -> Option<String> {
         self.files.corruption.lock().clone()
     }
 
@@ -53,7 +53,7 @@ impl Shard {
             let reason = format!("shard {} has no file {hash:032x} for {}", self.id, format_date(day));
             return Err(Failure::new(Code::NotFound, reason).into());
         };
-        send_file(&file, &HashSet::new(), sink).map(|_| ())
+        send_day_file(&file, &HashSet::new(), sink).map(|_| ())
     }
 
     /// Atomically replaces a corrupt file with the one that `incoming` has received and verified.
@@ -66,7 +66,7 @@ impl Shard {
         if let Some(file) = self.day_file_with_hash(corrupt.day, corrupt.id.hash) {
             self.files
                 .files
-                .import_by_hard_link(&incoming.staged_file_path(corrupt.id), &file.name)
+                .import_by_hard_link(&incoming.staged_day_file_path(corrupt.id), &file.name)
                 .map_err(|error| {
                     StorageError::from_io_error(format!("replace day file {}", file.name), &error)
                 })?;

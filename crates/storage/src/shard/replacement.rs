@@ -19,36 +19,38 @@ use crate::entry::Decision;
 use crate::head::Tombstone;
 use crate::index::{IndexError, SeriesIndex};
 
-/// The bit that distinguishes a replacement marker from a series ref in a deletion's list of refs.
+/// The bit that distinguishes the marker of a sample replacement from a series ref in a deletion's
+/// list of series refs.
 const MARKER_BIT: u64 = 1 << 63;
 /// The bit that distinguishes the end marker of a sample replacement from its begin marker.
 const END_BIT: u64 = 1;
 /// How often a read that waits for a sample replacement checks its deadline.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The number of polls after which a waiting read assumes that the writer of a replacement has
-/// failed. Reads then miss the deleted samples until the next writer repeats the replacement.
+/// The number of polls after which a read that waits for deleted samples to be replaced assumes
+/// that their writer has failed. Reads then miss the deleted samples until the next writer repeats
+/// the replacement.
 const MAX_POLLS: usize = 250;
 
-fn replacement_begin_marker(id: u64) -> u64 {
+fn sample_replacement_begin_marker(id: u64) -> u64 {
     MARKER_BIT | id << 1
 }
 
 impl Tombstone {
     /// Returns whether the tombstone is part of a replacement, so that new samples replace the ones
     /// it hides.
-    pub(crate) fn is_replacement(&self) -> bool {
+    pub(crate) fn is_sample_replacement(&self) -> bool {
         self.refs.last().is_some_and(|last| last & MARKER_BIT != 0)
     }
 
     /// Returns the refs of the tombstone's series, without the replacement marker.
     pub(crate) fn series_refs(&self) -> &[u64] {
-        &self.refs[..self.refs.len() - usize::from(self.is_replacement())]
+        &self.refs[..self.refs.len() - usize::from(self.is_sample_replacement())]
     }
 }
 
 /// Returns whether a deletion with these refs deletes nothing and only marks the end of a sample
 /// replacement.
-pub(crate) fn ends_replacement(refs: &[u64]) -> bool {
+pub(crate) fn is_sample_replacement_end_marker(refs: &[u64]) -> bool {
     matches!(refs, [marker] if marker & (MARKER_BIT | END_BIT) == MARKER_BIT | END_BIT)
 }
 
@@ -61,22 +63,23 @@ pub(super) struct PendingReplacements {
 }
 
 impl PendingReplacements {
-    /// Starts or ends a pending replacement if `last_ref`, the last ref of an applied deletion, is
-    /// a marker.
-    pub(super) fn track_deletion(&self, last_ref: u64) {
-        if ends_replacement(&[last_ref]) {
-            self.end_replacement(last_ref & !END_BIT);
+    /// Records that a sample replacement begins or ends, if the last series ref of an applied
+    /// deletion, `last_ref`, is such a begin or end marker.
+    pub(super) fn update_pending_sample_replacements(&self, last_ref: u64) {
+        if is_sample_replacement_end_marker(&[last_ref]) {
+            self.end_sample_replacement(last_ref & !END_BIT);
         } else if last_ref & MARKER_BIT != 0 {
             self.markers.lock().push(last_ref);
         }
     }
 
-    fn end_replacement(&self, marker: u64) {
+    fn end_sample_replacement(&self, marker: u64) {
         self.markers.lock().retain(|pending| *pending != marker);
         self.ended.notify_all();
     }
 
-    /// Returns the marker of a pending replacement that affects a read of `refs` in `range`.
+    /// Returns the marker that identifies an unfinished sample replacement which affects a read of
+    /// the series `refs` in `range`.
     fn find_replacement_blocking_read(
         &self,
         tombstones: &[Tombstone],
@@ -94,12 +97,12 @@ impl PendingReplacements {
     }
 
     /// Blocks until the sample replacement identified by `marker` ends or times out.
-    fn wait_for_replacement_end(&self, marker: u64, budget: &QueryBudget) -> Result<(), Failure> {
-        budget.check_may_block()?;
+    fn wait_for_sample_replacement_end(&self, marker: u64, budget: &QueryBudget) -> Result<(), Failure> {
+        budget.fail_if_blocking_is_forbidden()?;
         let mut polls = 0;
         let mut markers = self.markers.lock();
         while markers.contains(&marker) && polls < MAX_POLLS {
-            budget.check_may_continue()?;
+            budget.check_cancellation_and_limits()?;
             polls += usize::from(self.ended.wait_for(&mut markers, POLL_INTERVAL).timed_out());
         }
         drop(markers);
@@ -108,14 +111,14 @@ impl PendingReplacements {
             tracing::warn!(
                 "a correction of aggregated samples was interrupted; they are missing until it is repeated"
             );
-            self.end_replacement(marker);
+            self.end_sample_replacement(marker);
         }
         Ok(())
     }
 }
 
 /// Returns the ordinals of the series that have exactly the labels of one of `series`.
-fn find_exact_series(
+fn find_series_with_exact_labels(
     index: &dyn SeriesIndex,
     series: &[Labels],
 ) -> Result<roaring::RoaringBitmap, IndexError> {
@@ -134,13 +137,13 @@ fn find_exact_series(
 impl Shard {
     /// Locks the state for a read, after waiting for pending replacements of the samples that
     /// `request` reads from the series `refs`.
-    pub(super) fn readable_state_after_replacements(
+    pub(super) fn read_lock_after_sample_replacements(
         &self,
         refs: &[u64],
         request: &SelectRequest,
     ) -> Result<RwLockReadGuard<'_, State>, Failure> {
         loop {
-            let state = self.readable_state()?;
+            let state = self.lock_state_unless_reads_blocked()?;
             let Some(marker) = state.replacements.find_replacement_blocking_read(
                 &state.head.tombstones,
                 refs,
@@ -150,14 +153,14 @@ impl Shard {
             };
             let replacements = Arc::clone(&state.replacements);
             drop(state);
-            replacements.wait_for_replacement_end(marker, &request.budget)?;
+            replacements.wait_for_sample_replacement_end(marker, &request.budget)?;
         }
     }
 
     /// Plans, on the leader, an entry that deletes the samples of `series` in `range`, and blocks
-    /// reads of them until the entry from [`Shard::plan_end_replacement`] with the same `id` is
+    /// reads of them until the entry from [`Shard::build_sample_replacement_end_entry`] with the same `id` is
     /// applied.
-    pub fn plan_begin_replacement(
+    pub fn build_sample_replacement_begin_entry(
         &self,
         id: u64,
         tenant: &TenantId,
@@ -165,17 +168,18 @@ impl Shard {
         range: TimeRange,
         now_ms: i64,
     ) -> Result<Vec<u8>, StorageError> {
-        let mut refs = self.find_refs_in_indexes(tenant, range, |index| find_exact_series(index, series))?;
-        refs.push(replacement_begin_marker(id));
-        Ok(self.plan_decision(now_ms, |_| {
+        let mut refs =
+            self.find_refs_in_indexes(tenant, range, |index| find_series_with_exact_labels(index, series))?;
+        refs.push(sample_replacement_begin_marker(id));
+        Ok(self.build_leader_decision_entry(now_ms, |_| {
             Some(Decision::Delete { refs, after: range.after, until: range.until })
         }))
     }
 
     /// Builds, on the leader, the log entry that ends the sample replacement `id` and unblocks
     /// reads.
-    pub fn plan_end_replacement(&self, id: u64, now_ms: i64) -> Vec<u8> {
-        let refs = vec![replacement_begin_marker(id) | END_BIT];
-        self.plan_decision(now_ms, |_| Some(Decision::Delete { refs, after: 0, until: 0 }))
+    pub fn build_sample_replacement_end_entry(&self, id: u64, now_ms: i64) -> Vec<u8> {
+        let refs = vec![sample_replacement_begin_marker(id) | END_BIT];
+        self.build_leader_decision_entry(now_ms, |_| Some(Decision::Delete { refs, after: 0, until: 0 }))
     }
 }

@@ -98,7 +98,7 @@ impl Node {
         Self { kv: Arc::clone(kv), shard, log: Vec::new(), incarnation: 1, now: START + DAY_MS }
     }
 
-    fn commit_entry(&mut self, entry: Vec<u8>) -> Vec<ShardReport> {
+    fn append_and_apply_log_entry(&mut self, entry: Vec<u8>) -> Vec<ShardReport> {
         self.log.push(entry);
         let index = self.log.len() as u64 - 1;
         self.shard.apply_entry(LogIndex(index), &self.log[index as usize], &index.to_be_bytes()).unwrap()
@@ -109,58 +109,65 @@ impl Node {
     }
 
     fn try_write_batch(&mut self, batch: ShardBatch) -> Result<ShardReport, ShardWriteError> {
-        let mut plan = self.shard.plan_entry(&[Arc::new(batch)], self.now);
+        let mut plan = self.shard.plan_raft_write_entry(&[Arc::new(batch)], self.now);
         match plan.verdicts.pop().unwrap() {
-            PlannedBatch::InEntry(position) => Ok(self.commit_entry(plan.entry).swap_remove(position)),
+            PlannedBatch::InEntry(position) => {
+                Ok(self.append_and_apply_log_entry(plan.entry).swap_remove(position))
+            }
             PlannedBatch::NothingToCommit(report) => Ok(report),
             PlannedBatch::Rejected(error) => Err(error),
         }
     }
 
-    /// Advances the shard's clock to `now` with an entry that changes almost nothing else.
-    pub(super) fn advance_clock(&mut self) {
-        let entry = self.shard.plan_retention_floor(START - 300 * DAY_MS + self.log.len() as i64, self.now);
-        self.commit_entry(entry);
+    /// Advances the time that the shard derives from its log entries to `now`, with an entry that
+    /// changes almost nothing else.
+    pub(super) fn advance_shard_clock(&mut self) {
+        let entry =
+            self.shard.build_retention_floor_entry(START - 300 * DAY_MS + self.log.len() as i64, self.now);
+        self.append_and_apply_log_entry(entry);
     }
 
-    fn commit_unless_empty(&mut self, entry: Vec<u8>) {
+    fn apply_log_entry_unless_empty(&mut self, entry: Vec<u8>) {
         if !entry.is_empty() {
-            self.commit_entry(entry);
+            self.append_and_apply_log_entry(entry);
         }
     }
 
-    /// Enables day files, advances the clock until past days count as complete, and flushes.
-    fn complete_past_days(&mut self) {
+    /// Enables day files, advances the time until no further samples are expected for past days,
+    /// and flushes.
+    fn make_past_days_sealable(&mut self) {
         self.shard.compaction.writes_day_files.store(true, Ordering::Relaxed);
         self.now += crate::head::arrivals::QUIET_MS;
-        self.commit_unless_empty(self.shard.plan_source_retirement(usize::MAX, self.now));
+        self.apply_log_entry_unless_empty(self.shard.build_retire_unused_targets_entry(usize::MAX, self.now));
         self.shard.flush().unwrap();
     }
 
-    fn run_maintenance(&self) {
+    fn run_all_shard_maintenance_steps(&self) {
         while self.shard.run_maintenance_step(1 << 16).unwrap().has_more {}
     }
 
-    fn seal_days(&mut self) {
-        self.complete_past_days();
-        self.run_maintenance();
+    fn write_past_days_to_day_files(&mut self) {
+        self.make_past_days_sealable();
+        self.run_all_shard_maintenance_steps();
     }
 
     fn day_file_names(&self) -> Vec<String> {
-        self.kv.day_files().list_names("").unwrap()
+        self.kv.day_files().list_file_names("").unwrap()
     }
 
     fn delete_metric(&mut self, name: &str, range: TimeRange) {
         let selectors = [vec![Matcher::equal("__name__", name)]];
-        self.commit_unless_empty(
-            self.shard.plan_delete(&TenantId::anonymous(), &selectors, range, self.now).unwrap(),
+        self.apply_log_entry_unless_empty(
+            self.shard
+                .build_delete_samples_entry(&TenantId::anonymous(), &selectors, range, self.now)
+                .unwrap(),
         );
     }
 
     /// Returns another replica that has applied the whole log, without flushing.
-    fn new_follower(&self) -> Self {
+    fn new_replica_from_log_replay(&self) -> Self {
         let mut other = Self { now: self.now, ..Self::new() };
-        self.log.iter().for_each(|entry| drop(other.commit_entry(entry.clone())));
+        self.log.iter().for_each(|entry| drop(other.append_and_apply_log_entry(entry.clone())));
         other
     }
 
@@ -172,7 +179,7 @@ impl Node {
         self.shard = open_shard(&self.kv).unwrap();
         self.shard.compaction.writes_day_files.store(writes_files, Ordering::Relaxed);
 
-        let (durable, mark) = self.shard.durable_mark();
+        let (durable, mark) = self.shard.durable_raft_state();
         let from = if mark.is_empty() { 0 } else { durable.0 + 1 };
         for index in from..self.log.len() as u64 {
             self.shard.apply_entry(LogIndex(index), &self.log[index as usize], &index.to_be_bytes()).unwrap();
@@ -228,7 +235,7 @@ pub(super) fn read_samples(
         for (row, (_, code)) in samples.iter().enumerate() {
             assert_eq!(
                 data.starts.get(row).copied().unwrap_or(0),
-                start_timestamp_for_value(*code),
+                test_start_timestamp_for_value(*code),
                 "start of {code:x}"
             );
         }
@@ -278,7 +285,7 @@ fn histogram_for_value(code: u64) -> Option<Histogram> {
 }
 
 /// Returns the start timestamp that the tests associate with a value.
-fn start_timestamp_for_value(code: u64) -> i64 {
+fn test_start_timestamp_for_value(code: u64) -> i64 {
     if code == STALE_NAN_BITS || code.count_ones().is_multiple_of(3) {
         0
     } else {
@@ -286,7 +293,10 @@ fn start_timestamp_for_value(code: u64) -> i64 {
     }
 }
 
-pub(super) fn build_batch(series: &[(usize, Vec<(i64, u64)>)], scrape: Option<ScrapeMark>) -> ShardBatch {
+pub(super) fn build_shard_write_batch(
+    series: &[(usize, Vec<(i64, u64)>)],
+    scrape: Option<ScrapeMark>,
+) -> ShardBatch {
     let mut out = ShardBatch {
         tenant: Some(TenantId::anonymous()),
         min_timestamp: i64::MIN,
@@ -301,11 +311,11 @@ pub(super) fn build_batch(series: &[(usize, Vec<(i64, u64)>)], scrape: Option<Sc
             match histogram_for_value(*code) {
                 None => {
                     out.samples.push(Sample { timestamp: *timestamp, value: f64::from_bits(*code) });
-                    out.starts.push(start_timestamp_for_value(*code));
+                    out.starts.push(test_start_timestamp_for_value(*code));
                 }
                 Some(histogram) => {
                     out.histograms.push((*timestamp, Arc::new(histogram)));
-                    out.histogram_starts.push(start_timestamp_for_value(*code));
+                    out.histogram_starts.push(test_start_timestamp_for_value(*code));
                 }
             }
         }
@@ -320,7 +330,7 @@ pub(super) fn all_series_matchers() -> Vec<Matcher> {
 
 /// Returns one batch with the float samples of each metric and instance.
 fn float_batch(series: impl IntoIterator<Item = (String, String, Vec<(i64, f64)>)>) -> ShardBatch {
-    let mut out = build_batch(&[], None);
+    let mut out = build_shard_write_batch(&[], None);
     for (name, instance, samples) in series {
         let labels = Labels::from_pairs([("__name__", name), ("instance", instance)]).unwrap();
         out.series.push(ShardSeries::New { labels, key: 0 });

@@ -12,7 +12,7 @@ use crate::StorageError;
 use crate::codec::{Reader, decode_checksummed_record, encode_checksummed_record, put_varint};
 use crate::day_file::{FileRecord, day_file_name, shard_file_name_prefix};
 use crate::kv::{Batch, Family, Kv, prefix_end};
-use crate::transfer::{IncomingState, Packer, PieceSink, Subject, send_file, write_snapshot_records};
+use crate::transfer::{IncomingState, Packer, PieceSink, Subject, send_day_file, write_snapshot_records};
 
 /// The column families in which a shard has records.
 const FAMILIES: [Family; 3] = [Family::State, Family::Pages, Family::Index];
@@ -30,7 +30,7 @@ impl Shard {
         // the transfer ends.
         let mut sent = HashSet::new();
         for file in self.stored_days().into_iter().filter_map(|day| self.days.get(day).file) {
-            if !send_file(&file, known_hashes, sink)? {
+            if !send_day_file(&file, known_hashes, sink)? {
                 return Ok(());
             }
             sent.insert(file.record.id);
@@ -41,50 +41,53 @@ impl Shard {
         let maintenance = self.maintenance.lock();
         self.flush()?;
         let flush_guard = self.flush_lock.lock();
-        let mark = self.durable_mark();
+        let mark = self.durable_raft_state();
         let days = self.stored_days();
         let files = self.days.day_files();
-        let [mut state, mut pages, mut index] = FAMILIES.map(|family| self.kv.scan_cursor(family));
+        let [mut state, mut pages, mut index] = FAMILIES.map(|family| self.kv.open_uncached_cursor(family));
         drop((flush_guard, maintenance));
 
         let mut packer = Packer::begin_snapshot(Subject::Shard(self.id), &mark, known_hashes, sink);
         for day in days {
-            let prefix = keys::day_prefix(day, self.id);
+            let prefix = keys::shard_day_key_prefix(day, self.id);
             let file_key = keys::day_file_key(day, self.id);
             for (family, cursor) in [(Family::Pages, &mut pages), (Family::Index, &mut index)] {
-                packer.begin_section(family);
+                packer.begin_column_family_section(family);
                 cursor.seek(&prefix);
-                while let Some((key, value)) =
-                    cursor.current_entry().filter(|(key, _)| key.starts_with(&prefix) && *key != file_key)
+                while let Some((key, value)) = cursor
+                    .current_key_and_value()
+                    .filter(|(key, _)| key.starts_with(&prefix) && *key != file_key)
                 {
-                    packer.add_record(key, value);
-                    if !packer.receiver_wants_more() {
+                    packer.add_key_value_to_snapshot(key, value);
+                    if !packer.receiver_accepts_more_snapshot_pieces() {
                         return Ok(());
                     }
-                    cursor.advance();
+                    cursor.move_to_next_key();
                 }
-                cursor.check_status()?;
+                cursor.check_iteration_error()?;
             }
         }
 
         // Send all day file records in one piece, or the cost of a transfer would grow with the
         // retention period.
-        packer.begin_section(Family::Index);
+        packer.begin_column_family_section(Family::Index);
         files.iter().for_each(|file| {
-            packer.add_record(&keys::day_file_key(file.day, self.id), &file.record.encode())
+            packer.add_key_value_to_snapshot(&keys::day_file_key(file.day, self.id), &file.record.encode())
         });
 
-        packer.begin_section(Family::State);
+        packer.begin_column_family_section(Family::State);
         let prefix = self.id.0.to_be_bytes();
         state.seek(&prefix);
-        while let Some((key, value)) = state.current_entry().filter(|(key, _)| key.starts_with(&prefix)) {
-            packer.add_record(key, value);
-            if !packer.receiver_wants_more() {
+        while let Some((key, value)) =
+            state.current_key_and_value().filter(|(key, _)| key.starts_with(&prefix))
+        {
+            packer.add_key_value_to_snapshot(key, value);
+            if !packer.receiver_accepts_more_snapshot_pieces() {
                 return Ok(());
             }
-            state.advance();
+            state.move_to_next_key();
         }
-        state.check_status()?;
+        state.check_iteration_error()?;
 
         files
             .iter()
@@ -98,12 +101,12 @@ impl Shard {
     pub(crate) fn stage_local_day_files(&self, incoming: &mut IncomingState) -> Result<(), StorageError> {
         // If any corruption is known, files that were not read yet may be corrupt too, so verify
         // them.
-        let is_suspect = self.first_corruption().is_some();
+        let is_suspect = self.first_corruption_message().is_some();
         for file in self.days.day_files() {
             if incoming.has_complete_day_file(file.record.id) {
                 continue;
             }
-            if is_suspect && let Err(error) = send_file(&file, &HashSet::new(), &mut |_| true) {
+            if is_suspect && let Err(error) = send_day_file(&file, &HashSet::new(), &mut |_| true) {
                 tracing::warn!(%error, "failed to verify a local day file; transferring it");
                 continue;
             }
@@ -120,9 +123,12 @@ impl Shard {
         replica: ReplicaId,
         incoming: &IncomingState,
     ) -> Result<(), StorageError> {
-        self.prepare_and_reload_state(replica, None, "failed to install state from another node", || {
-            replace_shard_records(&*self.kv, self.id, replica, incoming)
-        })
+        self.modify_stored_state_and_reload(
+            replica,
+            None,
+            "failed to install state from another node",
+            || replace_shard_records(&*self.kv, self.id, replica, incoming),
+        )
     }
 
     /// Deletes all data of the shard, durably. From then on reads, including those in progress,
@@ -133,7 +139,7 @@ impl Shard {
         reason: String,
     ) -> Result<HashSet<i64>, StorageError> {
         let mut days = HashSet::new();
-        self.prepare_and_reload_state(replica, Some(reason), "failed to delete the state", || {
+        self.modify_stored_state_and_reload(replica, Some(reason), "failed to delete the state", || {
             self.files.is_removed.store(true, Ordering::SeqCst);
             days = remove_shard_data(&*self.kv, self.id)?;
             Ok(())
@@ -142,20 +148,22 @@ impl Shard {
     }
 
     /// Discards the in-memory state and reloads the durable state, after a failed apply. The log
-    /// must then be replayed from [`Shard::durable_mark`]. Reads and writes wait meanwhile. After a
+    /// must then be replayed from [`Shard::durable_raft_state`]. Reads and writes wait meanwhile. After a
     /// failure the shard stays unusable.
-    pub fn reload(&self, replica: ReplicaId) -> Result<(), StorageError> {
+    pub fn reload_state_from_disk(&self, replica: ReplicaId) -> Result<(), StorageError> {
         // Loaded data counts as durable, so first flush anything that a failed flush left in the
         // database's memory.
-        self.prepare_and_reload_state(replica, None, "failed to reload the stored state", || self.kv.flush())
+        self.modify_stored_state_and_reload(replica, None, "failed to reload the stored state", || {
+            self.kv.flush()
+        })
     }
 
-    fn prepare_and_reload_state(
+    fn modify_stored_state_and_reload(
         &self,
         replica: ReplicaId,
         read_block_reason: Option<String>,
         error_context: &str,
-        prepare: impl FnOnce() -> Result<(), StorageError>,
+        modify_stored_state: impl FnOnce() -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let mut maintenance = self.maintenance.lock();
         *maintenance = super::compact::merge::MaintenanceState::default();
@@ -164,7 +172,7 @@ impl Shard {
         let mut planner = self.planner.lock();
         let mut state = self.state.write();
 
-        let loaded = prepare()
+        let loaded = modify_stored_state()
             .and_then(|()| load::load_head(&*self.kv, self.id, replica, &self.exemplars))
             .and_then(|loaded| Ok((loaded, Days::load(&*self.kv, &self.files)?)));
         let ((head, mark), days) = match loaded {
@@ -178,9 +186,9 @@ impl Shard {
         self.metrics
             .series
             .inc_by(head.active_series_count() as i64 - state.head.active_series_count() as i64);
-        self.days.replace_all_days(days);
-        self.invalidate_page_indexes(|_| true);
-        self.days.record_load(
+        self.days.replace_all_day_partitions(days);
+        self.invalidate_page_label_indexes(|_| true);
+        self.days.record_shard_loaded_at_log_index(
             mark.index,
             &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days_with_samples())).collect(),
         );
@@ -206,11 +214,11 @@ pub(crate) fn replace_shard_records(
 ) -> Result<(), StorageError> {
     delete_shard_records(kv, shard)?;
     let prefix = shard.0.to_be_bytes().to_vec();
-    let mark_key = keys::state_prefix(shard, StateKind::Mark);
+    let mark_key = keys::shard_state_key_prefix(shard, StateKind::Mark);
 
     write_snapshot_records(kv, incoming, &FAMILIES, |family, key, value| {
         if family == Family::State && key == mark_key {
-            return rewrite_mark_replica_id(value, replica);
+            return replace_replica_id_in_raft_state(value, replica);
         }
         let shard_bytes = if family == Family::State { key.get(..4) } else { key.get(5..9) };
         if shard_bytes != Some(&prefix[..]) {
@@ -223,7 +231,7 @@ pub(crate) fn replace_shard_records(
                 .id;
             let name = day_file_name(shard, day, id);
             kv.day_files()
-                .import_by_hard_link(&incoming.staged_file_path(id), &name)
+                .import_by_hard_link(&incoming.staged_day_file_path(id), &name)
                 .map_err(|error| StorageError::from_io_error(format!("install day file {name}"), &error))?;
         }
         Ok(value.to_vec())
@@ -233,10 +241,11 @@ pub(crate) fn replace_shard_records(
 
 /// Durably deletes a shard's day files and database records. Returns the days that had records.
 pub(crate) fn remove_shard_data(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i64>, StorageError> {
-    // Delete the files first: after a crash, the remaining records trigger the removal again.
+    // Delete the day files first: after a crash, the shard's remaining database records trigger the
+    // removal again.
     let files = kv.day_files();
     let removed = files
-        .list_names(&shard_file_name_prefix(shard))
+        .list_file_names(&shard_file_name_prefix(shard))
         .and_then(|names| names.iter().try_for_each(|name| files.remove(name)));
     removed.map_err(|error| {
         StorageError::from_io_error(format!("remove the day files of shard {shard}"), &error)
@@ -250,7 +259,7 @@ pub(crate) fn remove_shard_data(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i
 fn delete_shard_records(kv: &dyn Kv, shard: ShardId) -> Result<HashSet<i64>, StorageError> {
     let mut days = HashSet::new();
     for family in [Family::Pages, Family::Index] {
-        collect_days_with_records(kv, family, shard, &mut days)?;
+        collect_days_with_shard_records(kv, family, shard, &mut days)?;
     }
 
     let mut batch = Batch::default();
@@ -270,14 +279,14 @@ fn prefix_upper_bound(prefix: &[u8]) -> Vec<u8> {
 
 /// Returns the key ranges of a shard's day in the page and index families.
 pub(crate) fn day_key_ranges(shard: ShardId, day: i64) -> [(Family, Vec<u8>, Vec<u8>); 2] {
-    let prefix = keys::day_prefix(day, shard);
+    let prefix = keys::shard_day_key_prefix(day, shard);
     [Family::Pages, Family::Index].map(|family| (family, prefix.clone(), prefix_upper_bound(&prefix)))
 }
 
 /// Returns the id of the replica that the shard's stored state belongs to, or `None` if no state is
 /// stored.
 pub(crate) fn stored_replica_id(kv: &dyn Kv, shard: ShardId) -> Result<Option<ReplicaId>, StorageError> {
-    let Some(record) = kv.get(Family::State, &keys::state_prefix(shard, StateKind::Mark))? else {
+    let Some(record) = kv.get(Family::State, &keys::shard_state_key_prefix(shard, StateKind::Mark))? else {
         return Ok(None);
     };
     let read = decode_checksummed_record(persist::STATE_VERSION, &record)
@@ -288,28 +297,28 @@ pub(crate) fn stored_replica_id(kv: &dyn Kv, shard: ShardId) -> Result<Option<Re
 
 /// Adds to `days` the days on which the shard has records, including those left by an interrupted
 /// installation.
-fn collect_days_with_records(
+fn collect_days_with_shard_records(
     kv: &dyn Kv,
     family: Family,
     shard: ShardId,
     days: &mut HashSet<i64>,
 ) -> Result<(), StorageError> {
-    let mut cursor = kv.cursor(family);
+    let mut cursor = kv.open_cursor(family);
     cursor.seek(&[keys::RETENTION_CLASS]);
-    while let Some(day) = cursor.current_entry().and_then(|(key, _)| keys::day_of_key(key)) {
-        let prefix = keys::day_prefix(day, shard);
+    while let Some(day) = cursor.current_key_and_value().and_then(|(key, _)| keys::day_of_key(key)) {
+        let prefix = keys::shard_day_key_prefix(day, shard);
         cursor.seek(&prefix);
-        if cursor.current_entry().is_some_and(|(key, _)| key.starts_with(&prefix)) {
+        if cursor.current_key_and_value().is_some_and(|(key, _)| key.starts_with(&prefix)) {
             days.insert(day);
         }
-        cursor.seek(&keys::day_prefix(day + 1, ShardId(0)));
+        cursor.seek(&keys::shard_day_key_prefix(day + 1, ShardId(0)));
     }
-    cursor.check_status()
+    cursor.check_iteration_error()
 }
 
 /// Returns a copy of the mark record (the shard's stored Raft state) with its replica id replaced
 /// by `replica`.
-fn rewrite_mark_replica_id(record: &[u8], replica: ReplicaId) -> Result<Vec<u8>, StorageError> {
+fn replace_replica_id_in_raft_state(record: &[u8], replica: ReplicaId) -> Result<Vec<u8>, StorageError> {
     let corrupt =
         |e: crate::codec::DecodeError| StorageError::corrupt("mark from another node", e.to_string());
     let body = decode_checksummed_record(persist::STATE_VERSION, record).map_err(corrupt)?;
@@ -329,7 +338,9 @@ mod tests {
     use model::{LogIndex, TimeRange};
     use prometheus_client::registry::Registry;
 
-    use super::super::tests::{Node, SERIES, START, all_series_matchers, build_batch, read_samples};
+    use super::super::tests::{
+        Node, SERIES, START, all_series_matchers, build_shard_write_batch, read_samples,
+    };
     use super::*;
     use crate::head::DAY_MS;
     use crate::kv::{Faults, MemoryKv};
@@ -342,7 +353,7 @@ mod tests {
             let timestamp = START + step * 1_000_000;
             let samples: Vec<_> =
                 (0..SERIES).map(|i| (i, vec![(timestamp, (step * 31 + i as i64) as u64)])).collect();
-            node.write_batch(build_batch(&samples, None));
+            node.write_batch(build_shard_write_batch(&samples, None));
             if step == 70 {
                 node.shard.flush().unwrap();
             }
@@ -350,7 +361,7 @@ mod tests {
         node
     }
 
-    fn export_pieces(shard: &Shard, known_hashes: &HashSet<u128>) -> Vec<Vec<u8>> {
+    fn export_snapshot_pieces(shard: &Shard, known_hashes: &HashSet<u128>) -> Vec<Vec<u8>> {
         let mut pieces = Vec::new();
         shard
             .export_snapshot(known_hashes, &mut |piece| {
@@ -361,11 +372,11 @@ mod tests {
         pieces
     }
 
-    fn receive_pieces(dir: &Path, pieces: &[Vec<u8>]) -> IncomingState {
+    fn receive_snapshot_pieces(dir: &Path, pieces: &[Vec<u8>]) -> IncomingState {
         let mut incoming = IncomingState::open(dir, Subject::Shard(ShardId(3))).unwrap();
-        incoming.restart_transfer().unwrap();
+        incoming.restart_snapshot_transfer().unwrap();
         for (at, piece) in pieces.iter().enumerate() {
-            assert_eq!(incoming.receive_piece(piece).unwrap(), at + 1 == pieces.len());
+            assert_eq!(incoming.receive_snapshot_piece(piece).unwrap(), at + 1 == pieces.len());
         }
         incoming
     }
@@ -379,8 +390,8 @@ mod tests {
     fn installed_snapshot_matches_the_source_shard() {
         let source = node_with_samples();
         let dir = tempfile::tempdir().unwrap();
-        let sent = export_pieces(&source.shard, &HashSet::new());
-        let incoming = receive_pieces(dir.path(), &sent);
+        let sent = export_snapshot_pieces(&source.shard, &HashSet::new());
+        let incoming = receive_snapshot_pieces(dir.path(), &sent);
 
         let kv = Arc::new(MemoryKv::new());
         let store = open_store(&kv);
@@ -391,7 +402,7 @@ mod tests {
         store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(8), &incoming).unwrap();
 
         assert_eq!(shard.state_hash(), source.shard.state_hash());
-        assert_eq!(shard.durable_mark(), source.shard.durable_mark());
+        assert_eq!(shard.durable_raft_state(), source.shard.durable_raft_state());
         let read_all = |shard: &Arc<Shard>| {
             read_samples(&*shard.series_reader(), all_series_matchers(), TimeRange::ALL).unwrap()
         };
@@ -409,7 +420,7 @@ mod tests {
         assert_eq!(read_all(&reopened), read_all(&source.shard));
 
         // The next log entry has the same effect on the source shard and on the installed copy.
-        let entry = source.shard.plan_retention_floor(START - 90 * DAY_MS, START + DAY_MS);
+        let entry = source.shard.build_retention_floor_entry(START - 90 * DAY_MS, START + DAY_MS);
         let index = LogIndex(source.shard.state_hash().0.0 + 1);
         source.shard.apply_entry(index, &entry, b"m").unwrap();
         reopened.apply_entry(index, &entry, b"m").unwrap();
@@ -420,13 +431,14 @@ mod tests {
     fn removed_shard_fails_open_readers_and_leaves_no_data() {
         let source = node_with_samples();
         let dir = tempfile::tempdir().unwrap();
-        let incoming = receive_pieces(dir.path(), &export_pieces(&source.shard, &HashSet::new()));
+        let incoming =
+            receive_snapshot_pieces(dir.path(), &export_snapshot_pieces(&source.shard, &HashSet::new()));
         let kv = Arc::new(MemoryKv::new());
         let store = open_store(&kv);
         let three = ShardId(3);
         let four = ShardId(4);
         store.install_snapshot(Subject::Shard(three), ReplicaId(8), &incoming).unwrap();
-        store.get_or_open_shard(four, ReplicaId(9)).unwrap().advance_applied_mark(LogIndex(1), b"m");
+        store.get_or_open_shard(four, ReplicaId(9)).unwrap().advance_applied_raft_state(LogIndex(1), b"m");
         let shard = store.get_or_open_shard(three, ReplicaId(8)).unwrap();
         let reader = shard.series_reader();
         assert!(shard.resource_usage().0 > 0 && shard.resource_usage().1 == SERIES as u64);
@@ -445,7 +457,7 @@ mod tests {
         assert_eq!(reopened.local_replica_id(three).unwrap(), None);
         assert!(kv.list_keys(Family::Pages).is_empty() && kv.list_keys(Family::Index).is_empty());
         let next = reopened.get_or_open_shard(three, ReplicaId(10)).unwrap();
-        assert_eq!(next.applied_mark(), (LogIndex(0), Vec::new()));
+        assert_eq!(next.applied_raft_state(), (LogIndex(0), Vec::new()));
 
         // A shard that is not open can be removed too.
         reopened.install_snapshot(Subject::Shard(three), ReplicaId(10), &incoming).unwrap();
@@ -456,29 +468,29 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_transfer_resumes_and_reuses_pieces() {
+    fn interrupted_snapshot_transfer_resumes_without_resending_received_data() {
         let mut source = node_with_samples();
         let dir = tempfile::tempdir().unwrap();
-        let sent = export_pieces(&source.shard, &HashSet::new());
+        let sent = export_snapshot_pieces(&source.shard, &HashSet::new());
         assert!(sent.len() > 4, "{} pieces", sent.len());
 
         let mut incoming = IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
         for piece in &sent[..sent.len() - 1] {
-            assert!(!incoming.receive_piece(piece).unwrap());
+            assert!(!incoming.receive_snapshot_piece(piece).unwrap());
         }
         drop(incoming);
 
-        source.advance_clock();
+        source.advance_shard_clock();
         let mut incoming = IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
         assert!(!incoming.is_complete());
-        let known: HashSet<u128> = incoming.staged_hashes().into_iter().collect();
-        let resent = export_pieces(&source.shard, &known);
+        let known: HashSet<u128> = incoming.hashes_of_received_snapshot_data().into_iter().collect();
+        let resent = export_snapshot_pieces(&source.shard, &known);
         let bytes = |pieces: &[Vec<u8>]| pieces.iter().map(Vec::len).sum::<usize>();
         assert!(bytes(&resent) < bytes(&sent), "{} of {} bytes again", bytes(&resent), bytes(&sent));
 
-        incoming.restart_transfer().unwrap();
+        incoming.restart_snapshot_transfer().unwrap();
         for piece in &resent {
-            incoming.receive_piece(piece).unwrap();
+            incoming.receive_snapshot_piece(piece).unwrap();
         }
         assert!(incoming.is_complete());
         assert!(IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap().is_complete());
@@ -494,9 +506,9 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_missing_and_foreign_pieces_are_rejected() {
+    fn corrupt_missing_and_foreign_snapshot_pieces_are_rejected() {
         let source = node_with_samples();
-        let sent = export_pieces(&source.shard, &HashSet::new());
+        let sent = export_snapshot_pieces(&source.shard, &HashSet::new());
         for bad_piece in 0..sent.len() {
             let dir = tempfile::tempdir().unwrap();
             let mut incoming = IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
@@ -507,7 +519,7 @@ mod tests {
                     let middle = piece.len() / 2;
                     piece[middle] ^= 1;
                 }
-                failed |= incoming.receive_piece(&piece).is_err();
+                failed |= incoming.receive_snapshot_piece(&piece).is_err();
                 if failed {
                     break;
                 }
@@ -521,40 +533,43 @@ mod tests {
                 .iter()
                 .enumerate()
                 .filter(|(number, _)| *number != bad_piece)
-                .map(|(_, piece)| incoming.receive_piece(piece).is_ok())
+                .map(|(_, piece)| incoming.receive_snapshot_piece(piece).is_ok())
                 .collect();
             assert!(results.contains(&false) || !incoming.is_complete(), "piece {bad_piece} left out");
         }
 
         let dir = tempfile::tempdir().unwrap();
         let mut other = IncomingState::open(dir.path(), Subject::Shard(ShardId(4))).unwrap();
-        assert!(other.receive_piece(&sent[0]).unwrap_err().to_string().contains("another shard"));
+        assert!(other.receive_snapshot_piece(&sent[0]).unwrap_err().to_string().contains("another shard"));
     }
 
     #[test]
     fn interrupted_installation_can_be_repeated() {
         let source = node_with_samples();
         let dir = tempfile::tempdir().unwrap();
-        let incoming = receive_pieces(dir.path(), &export_pieces(&source.shard, &HashSet::new()));
+        let incoming =
+            receive_snapshot_pieces(dir.path(), &export_snapshot_pieces(&source.shard, &HashSet::new()));
         let kv = Arc::new(MemoryKv::new());
 
         {
             let store = open_store(&kv);
             let shard = store.get_or_open_shard(ShardId(3), ReplicaId(2)).unwrap();
             let before = shard.state_hash();
-            kv.set_faults(Faults { flush_fails: true, ..Faults::default() });
+            kv.set_injected_faults(Faults { flush_fails: true, ..Faults::default() });
             store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming).unwrap_err();
             // After a failed installation, the shard rejects further entries.
             assert!(shard.apply_entry(LogIndex(before.0.0 + 1), b"", b"").is_err());
         }
 
-        kv.set_faults(Faults::default());
+        kv.set_injected_faults(Faults::default());
         // Simulate a partial write that reached the disk before the interruption: the mark record
         // (Raft state) without the pages.
         kv.flush().unwrap();
-        kv.corrupt_value(Family::State, &keys::state_prefix(ShardId(3), StateKind::Mark), |value| {
-            value.clear()
-        });
+        kv.corrupt_value(
+            Family::State,
+            &keys::shard_state_key_prefix(ShardId(3), StateKind::Mark),
+            |value| value.clear(),
+        );
 
         let store = open_store(&kv);
         store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming).unwrap();
@@ -571,7 +586,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
         from.meta_table()
-            .export_snapshot(&HashSet::new(), &mut |piece| incoming.receive_piece(&piece).is_ok())
+            .export_snapshot(&HashSet::new(), &mut |piece| incoming.receive_snapshot_piece(&piece).is_ok())
             .unwrap();
         assert!(incoming.is_complete());
 
@@ -586,6 +601,6 @@ mod tests {
             to.meta_table().scan_by_prefix(b"").unwrap(),
             from.meta_table().scan_by_prefix(b"").unwrap()
         );
-        assert_eq!(to.meta_table().durable_mark(), (LogIndex(7), b"mark".to_vec()));
+        assert_eq!(to.meta_table().durable_index_and_raft_state(), (LogIndex(7), b"mark".to_vec()));
     }
 }

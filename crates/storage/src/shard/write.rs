@@ -1,5 +1,6 @@
-//! The write path. The leader plans batches into one log entry (`planner`, `plan_*`, `ha_*`, `plan_decisions`); every replica applies it
-//! (`apply`) and seals closed tiles into pages (`seal`).
+//! The write path. The leader turns write batches into one log entry (`planner`, `plan_*`, `ha_*`,
+//! `plan_decisions`); every replica applies it (`apply`) and encodes closed tiles (up to 32 scrapes
+//! of a target) into storage pages (`seal`).
 
 pub(super) mod apply;
 pub(super) mod apply_write;

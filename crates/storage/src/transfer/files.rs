@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{FILE, IncomingState, PIECE_BYTES, PieceSink, VERSION, partial_file_hash};
+use super::{FILE, IncomingState, PIECE_BYTES, PieceSink, VERSION, partially_received_file_hash};
 use crate::StorageError;
 use crate::codec::{encode_checksummed_record, put_varint};
 use crate::day_file::{DayFile, FileId, SUFFIX};
@@ -16,9 +16,9 @@ use crate::kv::Files;
 
 const PARTIAL_SUFFIX: &str = ".part";
 
-/// Sends the part of a day file that the receiver lacks. Returns false if the receiver accepts no
-/// more pieces.
-pub(crate) fn send_file(
+/// Sends the bytes of a day file that the receiver lacks. Returns false if the receiver accepts no
+/// more data.
+pub(crate) fn send_day_file(
     file: &DayFile,
     known_hashes: &HashSet<u128>,
     sink: &mut PieceSink<'_>,
@@ -30,12 +30,12 @@ pub(crate) fn send_file(
 
     let resume_offset = (0..id.size)
         .step_by(PIECE_BYTES)
-        .find(|offset| known_hashes.contains(&partial_file_hash(id.hash, *offset)));
+        .find(|offset| known_hashes.contains(&partially_received_file_hash(id.hash, *offset)));
     for offset in (resume_offset.unwrap_or(0)..id.size).step_by(PIECE_BYTES) {
         let mut body = vec![FILE];
         id.encode_into(&mut body);
         put_varint(&mut body, offset);
-        body.extend(file.read_verified(offset, PIECE_BYTES as u64)?);
+        body.extend(file.read_checksum_verified_bytes(offset, PIECE_BYTES as u64)?);
         if !sink(encode_checksummed_record(VERSION, &body)) {
             return Ok(false);
         }
@@ -44,7 +44,7 @@ pub(crate) fn send_file(
 }
 
 impl IncomingState {
-    pub(crate) fn staged_file_path(&self, id: FileId) -> PathBuf {
+    pub(crate) fn staged_day_file_path(&self, id: FileId) -> PathBuf {
         self.dir.join(format!("{:032x}{SUFFIX}", id.hash))
     }
 
@@ -54,11 +54,12 @@ impl IncomingState {
     }
 
     /// Registers a file left by an earlier attempt, if it is a complete or partial day file.
-    pub(super) fn register_staged_file(&mut self, name: &str) -> io::Result<()> {
+    pub(super) fn register_staged_day_file(&mut self, name: &str) -> io::Result<()> {
         let hash = |suffix| u128::from_str_radix(name.strip_suffix(suffix)?, 16).ok();
         self.files.extend(hash(SUFFIX));
         if let Some(hash) = hash(PARTIAL_SUFFIX) {
-            self.files.insert(partial_file_hash(hash, std::fs::metadata(self.dir.join(name))?.len()));
+            self.files
+                .insert(partially_received_file_hash(hash, std::fs::metadata(self.dir.join(name))?.len()));
         }
         Ok(())
     }
@@ -72,7 +73,7 @@ impl IncomingState {
         let id = file.record.id;
         if !self.has_complete_day_file(id) {
             files
-                .export_by_hard_link(&file.name, &self.staged_file_path(id))
+                .export_by_hard_link(&file.name, &self.staged_day_file_path(id))
                 .map_err(|error| self.io_error("link a day file into", &error))?;
             self.files.insert(id.hash);
         }
@@ -81,7 +82,12 @@ impl IncomingState {
 
     /// Stages the next bytes of a day file. After the last bytes, the file is verified, and
     /// discarded if it is corrupt.
-    pub fn receive_file_bytes(&mut self, id: FileId, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
+    pub fn receive_day_file_bytes(
+        &mut self,
+        id: FileId,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), StorageError> {
         let path = self.dir.join(format!("{:032x}{PARTIAL_SUFFIX}", id.hash));
         let io_error = |error| self.io_error("write to", &error);
         let corrupt = |reason| StorageError::corrupt(format!("received day file {:032x}", id.hash), reason);
@@ -100,7 +106,7 @@ impl IncomingState {
             std::fs::remove_file(&path).map_err(io_error)?;
             return Err(corrupt("its content does not match its hash"));
         }
-        std::fs::rename(&path, self.staged_file_path(id)).map_err(io_error)?;
+        std::fs::rename(&path, self.staged_day_file_path(id)).map_err(io_error)?;
         self.files.insert(id.hash);
         Ok(())
     }

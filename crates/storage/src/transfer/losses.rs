@@ -1,8 +1,9 @@
-//! Completes a snapshot transfer without some of its day files and pieces, to restore what is left
-//! of a corrupt backup.
+//! Completes a snapshot transfer although some of its day files and pieces (messages with database
+//! records) are lost, to restore what is left of a corrupt backup.
 //!
-//! The content of a lost piece is unknown, but its neighbours bound it: a shard sends its days in order, then the records of
-//! its day files, and then its state, which begins with the mark. Only days can be left out.
+//! The content of a lost piece is unknown, but its neighbours bound it: a shard sends its days in
+//! order, then the records of its day files, and then its state, which begins with the last applied
+//! log id and membership. Only days can be left out.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +11,15 @@ use model::ShardId;
 
 use super::{IncomingState, RECORDS, Subject, VERSION, column_family_number};
 use crate::StorageError;
-use crate::codec::{Reader, encode_checksummed_record, put_bytes};
+use crate::codec::{Reader, encode_checksummed_record, put_length_prefixed_bytes};
 use crate::day_file::{FileRecord, format_date};
 use crate::kv::Family;
-use crate::shard::{StateRecordKind, day_file_key, describe_state_record, parse_day_file_key};
+use crate::shard::{StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key};
 
-/// The length in bytes of a key's prefix: retention class, day and shard.
+/// The length in bytes of the prefix of a day's database keys: retention class, day and shard.
 const DAY_PREFIX_LEN: usize = 9;
-/// The reserved tenant number that follows the prefix in the key of a day's seal marker.
+/// The reserved tenant number that follows the prefix in the database key that marks a day as
+/// sealed (completely indexed).
 const SEAL_TENANT: [u8; 4] = [0xff; 4];
 
 type Record<'a> = (&'a [u8], &'a [u8]);
@@ -27,7 +29,7 @@ impl IncomingState {
     /// piece. `lost_pieces` are the positions of the missing pieces among all pieces with records,
     /// and `day_files` is the number of files that the snapshot should have. Returns descriptions
     /// of the lost data, or `None` if the rest is unusable.
-    pub fn finish_with_losses(
+    pub fn finish_incomplete_snapshot_transfer(
         &mut self,
         lost_pieces: &BTreeSet<usize>,
         day_files: usize,
@@ -46,17 +48,20 @@ impl IncomingState {
                 buffer.clear();
                 continue;
             };
-            let (family, is_continued) = self.read_piece(hash, &mut buffer)?;
+            let (family, is_continued) = self.read_staged_snapshot_piece(hash, &mut buffer)?;
             if is_continued {
                 continue;
             }
 
             match split_records(&buffer, family, shard) {
                 Some(records) => {
-                    let Some(kept) = filter.filter_records(self, family, records) else { return Ok(None) };
-                    self.stage_records_as_piece(family, &kept)?;
+                    let Some(kept) = filter.drop_records_referring_to_lost_data(self, family, records) else {
+                        return Ok(None);
+                    };
+                    self.stage_snapshot_records(family, &kept)?;
                 }
-                // Skip the remainder of a record that began in the lost piece.
+                // Skip the remainder of a database record that began in a lost piece of the
+                // snapshot.
                 None if filter.follows_gap => {}
                 None => return Ok(None),
             }
@@ -66,18 +71,18 @@ impl IncomingState {
             return Ok(None);
         }
 
-        self.write_piece_order_file()?;
+        self.write_snapshot_piece_order_file()?;
         self.is_complete = true;
         Ok(Some(filter.losses))
     }
 
-    fn stage_records_as_piece(&mut self, family: Family, records: &[Record<'_>]) -> Result<(), StorageError> {
+    fn stage_snapshot_records(&mut self, family: Family, records: &[Record<'_>]) -> Result<(), StorageError> {
         let mut body = vec![RECORDS, column_family_number(family), 0];
         for (key, value) in records {
-            put_bytes(&mut body, key);
-            put_bytes(&mut body, value);
+            put_length_prefixed_bytes(&mut body, key);
+            put_length_prefixed_bytes(&mut body, value);
         }
-        self.receive_piece(&encode_checksummed_record(VERSION, &body)).map(drop)
+        self.receive_snapshot_piece(&encode_checksummed_record(VERSION, &body)).map(drop)
     }
 }
 
@@ -107,13 +112,13 @@ fn split_records(bytes: &[u8], family: Family, shard: ShardId) -> Option<Vec<Rec
     Some(records)
 }
 
-/// Filters a corrupt snapshot's records, removing those that refer to lost day files or pieces.
+/// Filters a corrupt snapshot's database records, removing those that refer to its lost data.
 struct LossFilter {
     shard: ShardId,
     follows_gap: bool,
     previous_day: Option<i64>,
-    /// The day whose label index may be incomplete. Its seal marker is dropped, so that the day is
-    /// indexed again, as after a salvage.
+    /// The day whose label index may be incomplete. The record that marks it as sealed is dropped,
+    /// so that the day is indexed again.
     unsealed_day: Option<i64>,
     file_records: usize,
     losses: Vec<String>,
@@ -131,9 +136,9 @@ impl LossFilter {
         }
     }
 
-    /// Returns the records of a piece that do not refer to lost data, or `None` if the snapshot is
-    /// unusable because state records before the piece are lost.
-    fn filter_records<'a>(
+    /// Returns those of a snapshot's `records` that do not refer to lost data, or `None` if the
+    /// snapshot is unusable because earlier records of the shard's state are lost.
+    fn drop_records_referring_to_lost_data<'a>(
         &mut self,
         incoming: &IncomingState,
         family: Family,
@@ -143,7 +148,7 @@ impl LossFilter {
         let day = day_of_shard_key(first_key, self.shard)
             .filter(|_| family != Family::State && parse_day_file_key(first_key).is_none());
         if std::mem::take(&mut self.follows_gap) {
-            if family == Family::State && describe_state_record(first_key).1 != StateRecordKind::Mark {
+            if family == Family::State && classify_shard_state_key(first_key).1 != StateRecordKind::Mark {
                 return None;
             }
             self.record_lost_days(day);

@@ -14,7 +14,7 @@ pub enum Piece<'a> {
     /// Starts the snapshot's records: the Raft group, and the log index and Raft state at which the
     /// records were read.
     Begin(Subject, LogIndex, &'a [u8]),
-    /// A piece of database records, identified by its hash.
+    /// A snapshot message with database records, identified by its hash.
     Records(u128),
     /// A placeholder for the records with this hash, which the receiver already has.
     Same(u128),
@@ -23,23 +23,24 @@ pub enum Piece<'a> {
     /// The list of all day files in the snapshot, including those that were not sent because the
     /// receiver has them.
     Files(Vec<FileId>),
-    /// Ends the transfer, and gives the number of record pieces so that missing ones are detected.
+    /// Ends the snapshot transfer, and gives the number of messages with database records so that
+    /// missing ones are detected.
     End(u64),
 }
 
 impl<'a> Piece<'a> {
-    /// Decodes a piece. Fails if it is corrupt or of an unknown kind.
+    /// Decodes a message of a snapshot transfer. Fails if it is corrupt or of an unknown kind.
     pub fn decode(piece: &'a [u8]) -> Result<Self, StorageError> {
-        Self::verify_and_parse(piece)
+        Self::verify_checksum_and_parse(piece)
             .map_err(|error| StorageError::corrupt("a state chunk from another node", error.to_string()))
     }
 
-    fn verify_and_parse(piece: &'a [u8]) -> Result<Self, DecodeError> {
+    fn verify_checksum_and_parse(piece: &'a [u8]) -> Result<Self, DecodeError> {
         let body = decode_checksummed_record(VERSION, piece)?;
         let mut reader = Reader::new(body);
         Ok(match reader.read_u8()? {
             BEGIN => {
-                let subject = Subject::from_group_number(reader.read_varint()?)
+                let subject = Subject::from_raft_group_number(reader.read_varint()?)
                     .ok_or_else(|| reader.invalid_field("subject"))?;
                 Self::Begin(subject, LogIndex(reader.read_varint()?), reader.read_bytes()?)
             }
@@ -61,6 +62,6 @@ impl<'a> Piece<'a> {
 
 /// Returns the hash by which a receiver reports to the sender that it has only the first `bytes` of
 /// the day file with this `hash`, so that the transfer can resume there.
-pub fn partial_file_hash(hash: u128, bytes: u64) -> u128 {
+pub fn partially_received_file_hash(hash: u128, bytes: u64) -> u128 {
     hash.wrapping_add(1 + u128::from(bytes / PIECE_BYTES as u64))
 }

@@ -1,5 +1,5 @@
-//! Incidents in two regions, and the notifications that are allowed for them. Partitioned regions
-//! may both notify, so duplicates are allowed.
+//! Simulated incidents that trigger an alert in two regions, and checks of the resulting
+//! notifications. Partitioned regions may both notify, so duplicates are allowed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -26,7 +26,7 @@ struct Incident {
 #[derive(Default)]
 struct Shared {
     by_name: BTreeMap<&'static str, Incident>,
-    /// The error that stopped the writing of samples.
+    /// The error that stopped the thread that writes the incidents' samples.
     failure: Option<String>,
 }
 
@@ -76,20 +76,24 @@ impl Incidents {
 
     /// Waits until `check_state` succeeds, but fails as soon as a wrong notification arrives.
     /// `state` describes the awaited state.
-    pub(super) fn wait_until(&self, state: &str, check_state: impl Fn() -> Result<()>) -> Result<()> {
-        retry_until_ok(state, || match self.check_received_notifications() {
+    pub(super) fn wait_until_unless_wrongly_notified(
+        &self,
+        state: &str,
+        check_state: impl Fn() -> Result<()>,
+    ) -> Result<()> {
+        retry_until_ok(state, || match self.ensure_no_wrong_notification_received() {
             Ok(()) => check_state().map(Ok),
             violation => Ok(violation),
         })?
     }
 
-    /// Waits until every incident has paged.
-    pub(super) fn wait_for_notifications(&self) -> Result<()> {
+    /// Waits until a firing notification has arrived for every incident.
+    pub(super) fn wait_for_firing_notifications(&self) -> Result<()> {
         self.wait_for_notifications_with_status("firing", |_| true)
     }
 
-    /// Waits until every incident that has ended is resolved.
-    pub(super) fn wait_for_resolutions(&self) -> Result<()> {
+    /// Waits until a resolved notification has arrived for every incident that has ended.
+    pub(super) fn wait_for_resolved_notifications(&self) -> Result<()> {
         self.wait_for_notifications_with_status("resolved", |incident| incident.ended_ms.is_some())
     }
 
@@ -98,7 +102,7 @@ impl Incidents {
         status: &str,
         is_due: impl Fn(&Incident) -> bool,
     ) -> Result<()> {
-        self.wait_until("the receiver is notified", || {
+        self.wait_until_unless_wrongly_notified("the receiver is notified", || {
             let received = self.receivers.notifications_at(PATH);
             for (name, _) in self.shared.lock().by_name.iter().filter(|(_, incident)| is_due(incident)) {
                 let is_received = received.iter().any(|notification| {
@@ -110,11 +114,11 @@ impl Incidents {
         })
     }
 
-    pub(super) fn check_received_notifications(&self) -> Result<()> {
+    pub(super) fn ensure_no_wrong_notification_received(&self) -> Result<()> {
         let received = self.receivers.notifications_at(PATH);
         let shared = self.shared.lock();
         ensure!(shared.failure.is_none(), "writing the incidents: {:?}", shared.failure);
-        check_notifications(&received, &shared.by_name)
+        ensure_notifications_match_incidents(&received, &shared.by_name)
     }
 }
 
@@ -144,9 +148,12 @@ fn incident_name(notification: &Received) -> &str {
     notification.body["commonLabels"]["instance"].as_str().unwrap_or_default()
 }
 
-/// Checks for false pages, premature resolutions and pages after a resolution. `received` must be
-/// in arrival order.
-fn check_notifications(received: &[Received], incidents: &BTreeMap<&str, Incident>) -> Result<()> {
+/// Fails on a notification for an unknown incident, a resolved notification during an incident, or
+/// a firing notification after the resolved one. `received` must be in arrival order.
+fn ensure_notifications_match_incidents(
+    received: &[Received],
+    incidents: &BTreeMap<&str, Incident>,
+) -> Result<()> {
     let mut resolved = Vec::new();
     for notification in received {
         let Received { body, received_ms: at, .. } = notification;
@@ -181,7 +188,11 @@ mod tests {
                 received_ms: at,
                 ..Received::default()
             };
-            check_notifications(&sequence.iter().map(notification).collect::<Vec<_>>(), &incidents).is_ok()
+            ensure_notifications_match_incidents(
+                &sequence.iter().map(notification).collect::<Vec<_>>(),
+                &incidents,
+            )
+            .is_ok()
         };
 
         assert!(passes(&[("firing", 1), ("firing", 2), ("resolved", 11), ("resolved", 12)]));

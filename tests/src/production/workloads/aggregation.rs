@@ -58,7 +58,7 @@ impl Aggregation {
     fn sent_jobs_by_interval(&self) -> BTreeMap<i64, f64> {
         let mut jobs = BTreeMap::new();
         for (sender, lag_ms) in self.senders.iter().zip(LAGS_MS) {
-            for round in sender.sent_rounds() {
+            for round in sender.sent_sample_batches() {
                 let end = (round.time_ms - lag_ms + INTERVAL_MS - 1) / INTERVAL_MS * INTERVAL_MS;
                 *jobs.entry(end).or_default() += PODS as f64;
             }
@@ -66,7 +66,7 @@ impl Aggregation {
         jobs
     }
 
-    fn wait_for_total(&mut self, api: &Api, expected: usize) -> Result<()> {
+    fn wait_for_aggregated_total(&mut self, api: &Api, expected: usize) -> Result<()> {
         retry_until_ok("the total has caught up", || {
             let total = api.with_user(User::Shop).query_value(TOTAL, now_ms())?.unwrap_or_default();
             ensure!(total >= expected as f64, "I27 total: {total} of {expected} jobs are counted");
@@ -78,8 +78,8 @@ impl Aggregation {
 }
 
 impl Workload for Aggregation {
-    fn add_config(&self, config: &mut Config) -> Result<()> {
-        config.merge_fragment(json!({"isobar": {"stream_aggregation": [{
+    fn add_workload_config(&self, config: &mut Config) -> Result<()> {
+        config.merge_config_fragment(json!({"isobar": {"stream_aggregation": [{
             "tenant": "shop",
             "match": "jobs_total",
             "interval": "6s",
@@ -91,7 +91,7 @@ impl Workload for Aggregation {
         Ok(())
     }
 
-    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         self.senders = LAGS_MS.map(|lag_ms| {
             Sender::start(cluster, User::Shop, now_ms(), move |rounds| encode_job_counters(rounds, lag_ms))
         });
@@ -101,13 +101,13 @@ impl Workload for Aggregation {
     fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         let mut jobs = 0;
         for sender in &mut self.senders {
-            sender.wait_for_progress()?;
-            jobs += sender.rounds_acknowledged_before(now_ms() - CHECKPOINT_AGE_MS).len() * PODS;
+            sender.wait_for_next_acknowledged_batch()?;
+            jobs += sender.sample_batches_acknowledged_before(now_ms() - CHECKPOINT_AGE_MS).len() * PODS;
         }
-        self.wait_for_total(api, jobs)
+        self.wait_for_aggregated_total(api, jobs)
     }
 
-    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         let totals = api.with_user(User::Shop).query_samples(&format!("{TOTAL}[1d]"), now_ms())?;
         let sent = self.sent_jobs_by_interval();
 
@@ -133,7 +133,7 @@ impl Workload for Aggregation {
 
     fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
         let jobs = (self.senders[0].stop_and_drain()? + self.senders[1].stop_and_drain()?) * PODS;
-        self.wait_for_total(api, jobs)?;
+        self.wait_for_aggregated_total(api, jobs)?;
 
         let expected = self.sent_jobs_by_interval();
         retry_until_ok("every interval has its true count", || {

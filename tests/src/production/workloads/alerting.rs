@@ -28,7 +28,8 @@ const BROKEN_PATH: &str = "/broken";
 const UNDELIVERABLE: &str = "Undeliverable";
 /// The number of the first incident that belongs to the tenant `shop`.
 const FIRST_OF_SHOP: usize = 1;
-/// The number of checkpoints for which an incident lasts, so that some incidents span each fault.
+/// The number of test checkpoints for which a simulated incident keeps firing, so that some
+/// incidents span each injected fault.
 const OPEN_INCIDENTS: usize = 3;
 
 pub(super) struct Alerting {
@@ -44,7 +45,7 @@ fn rule_group() -> Value {
     ]})
 }
 
-fn write_incident_state(api: &Api, incident: usize, value: f64) -> Result<()> {
+fn write_incident_active_sample(api: &Api, incident: usize, value: f64) -> Result<()> {
     let series = Series::from_labels(&[
         ("__name__", "incident_active"),
         ("instance", &incident.to_string()),
@@ -116,31 +117,31 @@ impl Alerting {
         if incident == FIRST_OF_SHOP {
             // Send the undeliverable alert only now: until the node with the alerting lease has
             // loaded the tenant's Alertmanager configuration, the tenant's alerts are routed by the
-            // operator's.
+            // cluster operator's configuration.
             let alerts = json!([{"labels": {"alertname": UNDELIVERABLE}, "endsAt": "2100-01-01T00:00:00Z"}]);
             let request =
                 Request::post("/api/v2/alerts", "application/json", alerts.to_string().into_bytes());
             api.with_user(User::Shop).send_expecting_success(&request)?;
         }
         self.ended_ms[incident] = Some(now_ms());
-        write_incident_state(api, incident, 0.0)
+        write_incident_active_sample(api, incident, 0.0)
     }
 }
 
 impl Workload for Alerting {
-    fn add_config(&self, config: &mut Config) -> Result<()> {
+    fn add_workload_config(&self, config: &mut Config) -> Result<()> {
         let rules = config.write_file("rules.yml", &json!({"groups": [rule_group()]}))?;
         // Ignore `IsobarQuorumLost`, which a node correctly sends when a busy machine stalls it.
         let routing = self.alertmanager_config(PATH, "IsobarQuorumLost", "none");
         let routing = config.write_file("alertmanager.yml", &routing)?;
         let tenancy = json!({"overrides": {"shop": {"allowed_receiver_networks": ["127.0.0.0/8"]}}});
-        config.merge_fragment(
+        config.merge_config_fragment(
             json!({"rule_files": [rules], "isobar": {"alertmanager_file": routing, "tenancy": tenancy}}),
         );
         Ok(())
     }
 
-    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         let group = rule_group().to_string().into_bytes();
         let request = Request::post("/prometheus/config/v1/rules/production", "application/yaml", group);
         let shop = Api::for_node(cluster, 0).with_user(User::Shop);
@@ -167,7 +168,7 @@ impl Workload for Alerting {
 
         let next = self.ended_ms.len();
         self.ended_ms.push(None);
-        write_incident_state(api, next, 1.0)?;
+        write_incident_active_sample(api, next, 1.0)?;
 
         if let Some(oldest) = next.checked_sub(OPEN_INCIDENTS) {
             self.end_incident(api, oldest)?;
@@ -178,7 +179,7 @@ impl Workload for Alerting {
         Ok(())
     }
 
-    fn check_stored_data(&self, _api: &Api, _as_of_ms: i64) -> Result<()> {
+    fn verify_acked_data_is_stored(&self, _api: &Api, _as_of_ms: i64) -> Result<()> {
         let received = self.received_notifications();
         if let Some(stray) = received
             .iter()

@@ -25,7 +25,7 @@ fn otlp_delta_data_point(round: &Round) -> Value {
 }
 
 impl Workload for Deltas {
-    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         self.sender = Sender::start(cluster, User::Shop, now_ms(), |rounds| {
             let points: Vec<Value> = rounds.iter().map(otlp_delta_data_point).collect();
             let sum = json!({"aggregationTemporality": 1, "isMonotonic": true, "dataPoints": points});
@@ -36,16 +36,16 @@ impl Workload for Deltas {
     }
 
     fn wait_for_progress(&mut self, _api: &Api) -> Result<()> {
-        self.sender.wait_for_progress()
+        self.sender.wait_for_next_acknowledged_batch()
     }
 
-    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         let stored = api.with_user(User::Shop).query_samples("orders_total[1d]", now_ms())?;
-        let required = self.sender.rounds_acknowledged_before(as_of_ms).len();
+        let required = self.sender.sample_batches_acknowledged_before(as_of_ms).len();
         let counted = stored.len().saturating_sub(1);
         ensure!(counted >= required, "I27 total of deltas: {counted} of {required} are counted");
 
-        let sent = self.sender.sent_rounds();
+        let sent = self.sender.sent_sample_batches();
         let zero = sent.first().map(|first| (first.time_ms - INTERVAL_MS, 0.0));
         let total = |round: &Round| (round.time_ms, ((round.number + 1) * (round.number + 2) / 2) as f64);
         let expected: Vec<_> = zero.into_iter().chain(sent.iter().map(total)).collect();

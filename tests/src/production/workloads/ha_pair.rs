@@ -34,7 +34,7 @@ pub(super) struct HaPair {
 
 /// Returns the timestamps of an HA replica's samples in these batches. One replica is down for the
 /// last 20 seconds of each minute.
-fn replica_timestamps(replica: usize, rounds: &[Round]) -> impl Iterator<Item = i64> {
+fn ha_replica_sample_timestamps(replica: usize, rounds: &[Round]) -> impl Iterator<Item = i64> {
     let is_up = move |round: &&Round| round.number / 30 % 2 != replica || round.number % 30 < 20;
     rounds.iter().filter(is_up).map(move |round| round.time_ms - replica as i64 * OFFSET_MS)
 }
@@ -42,7 +42,7 @@ fn replica_timestamps(replica: usize, rounds: &[Round]) -> impl Iterator<Item = 
 fn encode_replica_samples(cluster: &str, replicas: &[usize], rounds: &[Round]) -> Result<Request> {
     let series = |replica: &usize| {
         let labels = [("__name__", "pair_ms_total"), ("__replica__", NAMES[*replica]), ("cluster", cluster)];
-        replica_timestamps(*replica, rounds)
+        ha_replica_sample_timestamps(*replica, rounds)
             .fold(Series::from_labels(&labels), |series, time| series.with_float(time, time as f64))
     };
     let mut batch: Vec<_> = replicas.iter().map(series).filter(|series| !series.samples.is_empty()).collect();
@@ -59,7 +59,9 @@ impl HaPair {
         let mut times = BTreeSet::new();
         for queue in self.queues.iter().filter(|queue| queue.cluster == cluster) {
             let rounds = rounds(&queue.sender);
-            times.extend(queue.replicas.iter().flat_map(|replica| replica_timestamps(*replica, &rounds)));
+            times.extend(
+                queue.replicas.iter().flat_map(|replica| ha_replica_sample_timestamps(*replica, &rounds)),
+            );
         }
         times
     }
@@ -67,7 +69,7 @@ impl HaPair {
     fn check_ha_pair_is_deduplicated(&self, api: &Api, cluster: &str, as_of_ms: i64) -> Result<()> {
         let query = format!("pair_ms_total{{cluster='{cluster}'}}[1d]");
         let stored = api.with_user(User::Shop).query_samples(&query, now_ms())?;
-        let sent = self.ha_pair_timestamps(cluster, Sender::sent_rounds);
+        let sent = self.ha_pair_timestamps(cluster, Sender::sent_sample_batches);
         for (time, value) in &stored {
             ensure!(
                 sent.contains(time) && *value == *time as f64,
@@ -79,7 +81,9 @@ impl HaPair {
         }
 
         let stored: BTreeSet<i64> = stored.into_iter().map(|(time, _)| time).collect();
-        for time in self.ha_pair_timestamps(cluster, |sender| sender.rounds_acknowledged_before(as_of_ms)) {
+        for time in
+            self.ha_pair_timestamps(cluster, |sender| sender.sample_batches_acknowledged_before(as_of_ms))
+        {
             // Also accept a slightly later stored sample, because the standby replica's very first
             // sample precedes the first stored one.
             let is_covered = stored.range(time - MAX_GAP_MS..=time + OFFSET_MS).next().is_some();
@@ -90,12 +94,12 @@ impl HaPair {
 }
 
 impl Workload for HaPair {
-    fn add_config(&self, config: &mut Config) -> Result<()> {
-        config.merge_fragment(json!({"isobar": {"ha": {"enabled": true}}}));
+    fn add_workload_config(&self, config: &mut Config) -> Result<()> {
+        config.merge_config_fragment(json!({"isobar": {"ha": {"enabled": true}}}));
         Ok(())
     }
 
-    fn start_sending(&mut self, nodes: &Cluster) -> Result<()> {
+    fn start_sending_workload(&mut self, nodes: &Cluster) -> Result<()> {
         // Start in the past, so that the first request has several samples from which the shard
         // leader learns the scrape interval.
         let start_ms = now_ms() - 3 * INTERVAL_MS;
@@ -105,13 +109,13 @@ impl Workload for HaPair {
             let mut sender = Sender::start(nodes, User::Shop, start_ms, move |rounds| {
                 encode_replica_samples(cluster, replicas, rounds)
             });
-            sender.wait_for_progress()?;
+            sender.wait_for_next_acknowledged_batch()?;
             self.queues.push(Queue { cluster, replicas, sender });
         }
         Ok(())
     }
 
-    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         self.check_ha_pair_is_deduplicated(api, "direct", as_of_ms)?;
         self.check_ha_pair_is_deduplicated(api, "relayed", as_of_ms).context("behind the relay")
     }
@@ -122,15 +126,15 @@ impl Workload for HaPair {
         let end_ms = now_ms() - 2 * INTERVAL_MS;
         for Queue { sender, .. } in &mut self.queues {
             while sender
-                .rounds_acknowledged_before(i64::MAX)
+                .sample_batches_acknowledged_before(i64::MAX)
                 .last()
                 .is_none_or(|round| round.time_ms < end_ms)
             {
-                sender.wait_for_progress()?;
+                sender.wait_for_next_acknowledged_batch()?;
             }
         }
-        let [direct, relayed] =
-            ["direct", "relayed"].map(|cluster| self.ha_pair_timestamps(cluster, Sender::sent_rounds).len());
+        let [direct, relayed] = ["direct", "relayed"]
+            .map(|cluster| self.ha_pair_timestamps(cluster, Sender::sent_sample_batches).len());
         Ok(format!("HA pairs: {direct} samples sent directly, {relayed} through a relay"))
     }
 }

@@ -48,15 +48,15 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(plan: &Plan) -> Self {
-        // The history must outweigh the data that a long run adds, or the size limit would have
-        // room for a lost zone.
+        // The past days must hold more data than a long test run adds. Otherwise the size limit
+        // would leave room for the replicas of a lost zone.
         let series_per_shard = if plan.duration.is_zero() { 6 } else { 24 };
         Self { random: Random::new(plan.seed), series_per_shard, days: Vec::new() }
     }
 
     fn write_day_of_samples(&mut self, api: &Api, metric: &'static str, start_ms: i64) -> Result<()> {
         let mut day = Day { metric, end_ms: start_ms + DAY_MS - 1, sums: BTreeMap::new() };
-        let map = ShardMap::new_initial(SHARDS);
+        let map = ShardMap::new_with_equal_key_ranges(SHARDS);
         let series_of = |instance: &str| {
             Series::from_labels(&[("__name__", metric), ("instance", instance), ("job", "history")])
         };
@@ -72,7 +72,7 @@ impl History {
                 let mut series = series_of(&instance);
                 for step in 0..SAMPLES_PER_DAY {
                     // The values are incompressible, and small enough for exact sums.
-                    let value = self.random.next_below(1 << 40) as f64;
+                    let value = self.random.next_random_below(1 << 40) as f64;
                     series = series.with_float(start_ms + step * DAY_MS / SAMPLES_PER_DAY, value);
                 }
                 day.sums.insert(instance, series.samples.iter().map(|(_, value, _)| value).sum());
@@ -88,15 +88,15 @@ impl History {
 }
 
 impl Workload for History {
-    fn add_config(&self, config: &mut Config) -> Result<()> {
-        config.merge_fragment(json!({"isobar": {"retention": [
+    fn add_workload_config(&self, config: &mut Config) -> Result<()> {
+        config.merge_config_fragment(json!({"isobar": {"retention": [
             {"match": ARCHIVE_SELECTOR, "time": "2y"},
             {"tenant": "shop", "time": "30d"},
         ]}}));
         Ok(())
     }
 
-    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         let today = now_ms() / DAY_MS;
         for (age, metric) in DAYS {
             self.write_day_of_samples(&Api::for_node(cluster, 0), metric, (today - age) * DAY_MS)?;
@@ -104,7 +104,7 @@ impl Workload for History {
         Ok(())
     }
 
-    fn check_stored_data(&self, api: &Api, _as_of_ms: i64) -> Result<()> {
+    fn verify_acked_data_is_stored(&self, api: &Api, _as_of_ms: i64) -> Result<()> {
         for Day { metric, end_ms, sums } in &self.days {
             let date = model::time::format_rfc3339(*end_ms);
             let stored = api.instant_query(&format!("sum_over_time({metric}[1d])"), *end_ms)?;

@@ -45,7 +45,7 @@ impl Prometheus {
 }
 
 impl Workload for Prometheus {
-    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         self.write_and_reload_config(&json!({
             "scrape_configs": [scrape_config(&self.stubs, TARGETS)],
             "remote_write": [{
@@ -59,7 +59,7 @@ impl Workload for Prometheus {
 
     /// Checks that each stored series is a prefix of Prometheus's own copy. Prometheus sends each
     /// series in order, so it may lag but never has a gap.
-    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         let query = format!("{METRIC}[5m]");
         let stored = api.with_user(User::Shop).instant_query(&query, as_of_ms)?;
         let scraped = self.api.instant_query(&query, as_of_ms)?;

@@ -1,4 +1,6 @@
-//! The load of the other fault scenarios, at a low rate: floats and native histograms, with concurrent reads (I1 to I6, I9).
+//! A workload that writes floats and native histograms with concurrent reads, like the other fault
+//! scenarios but at a low rate. It checks the write and read invariants of
+//! docs/internals/faults.md.
 
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use crate::load::{Intensity, Load, ProgressMark};
 use crate::oracle::{Reader, Writer};
 use crate::production::client::Api;
 use crate::production::wait::{now_ms, retry_until_ok};
-use crate::scenario::check_histories;
+use crate::scenario::check_reads_against_write_histories;
 
 const INTENSITY: Intensity = Intensity { writers: 1, readers: 1, slowdown: 25 };
 
@@ -33,7 +35,7 @@ impl Samples {
         Self { seed, clock, addresses: Vec::new(), load: None, finished: Vec::new(), reads: 0 }
     }
 
-    fn start_load(&mut self) -> Result<()> {
+    fn start_read_write_load(&mut self) -> Result<()> {
         let id = self.finished.len() as u64 + 1;
         self.addresses.rotate_left(1);
         self.load =
@@ -56,13 +58,13 @@ impl Samples {
             retry_until_ok("all rounds are acknowledged and read", || {
                 writer.retry_unacknowledged_writes(&api.address)?;
                 ensure!(writer.unknown_outcome_write_count() == 0, "{writer:?}");
-                reader.read_samples(writer.spec(), 0, &api.address)
+                reader.read_samples(writer.sample_generation_spec(), 0, &api.address)
             })?;
         }
 
         let reads: Vec<_> =
             done.readers.into_iter().chain([reader]).flat_map(|reader| reader.reads).collect();
-        check_histories(&done.writers, &reads)?;
+        check_reads_against_write_histories(&done.writers, &reads)?;
         self.reads += reads.len();
         self.finished.extend(done.writers.into_iter().map(|writer| (writer, now_ms())));
         progressed
@@ -70,24 +72,24 @@ impl Samples {
 }
 
 impl Workload for Samples {
-    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         self.addresses.clone_from(&cluster.addresses);
-        self.start_load()
+        self.start_read_write_load()
     }
 
     fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         self.stop_load_and_check_history(api)?;
-        self.start_load()
+        self.start_read_write_load()
     }
 
-    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         // Every sample has a different value, so one query covers all earlier writers.
         let query =
             "sum by (writer) (sum_over_time(oracle[1d]) or histogram_sum(sum_over_time(oracle_native[1d])))";
         let stored = api.instant_query(query, now_ms())?;
 
         for (writer, _) in self.finished.iter().filter(|(_, finished_ms)| *finished_ms <= as_of_ms) {
-            let spec = writer.spec();
+            let spec = writer.sample_generation_spec();
             let id = spec.id.to_string();
             let expected: f64 =
                 (0..writer.acked_write_count() as u64).map(|round| spec.sum_of_round_values(round)).sum();
@@ -103,7 +105,7 @@ impl Workload for Samples {
         let samples: u64 = self
             .finished
             .iter()
-            .map(|(writer, _)| writer.acked_write_count() as u64 * writer.spec().series)
+            .map(|(writer, _)| writer.acked_write_count() as u64 * writer.sample_generation_spec().series)
             .sum();
         Ok(format!("remote write: {samples} samples acknowledged, {} reads checked", self.reads))
     }

@@ -36,8 +36,8 @@ pub(super) fn scrape_config(stubs: &Stubs, targets: usize) -> Value {
 }
 
 impl Workload for Scrapes {
-    fn add_config(&self, config: &mut Config) -> Result<()> {
-        config.merge_fragment(json!({"scrape_configs": [scrape_config(&self.stubs, TARGETS)]}));
+    fn add_workload_config(&self, config: &mut Config) -> Result<()> {
+        config.merge_config_fragment(json!({"scrape_configs": [scrape_config(&self.stubs, TARGETS)]}));
         Ok(())
     }
 
@@ -54,7 +54,7 @@ impl Workload for Scrapes {
         Ok(())
     }
 
-    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         let stored = api.instant_query(&format!("{METRIC}[1d]"), as_of_ms)?;
         let scrapes = self.stubs.recorded_scrapes();
         for series in &stored {
@@ -66,7 +66,8 @@ impl Workload for Scrapes {
             for pair in series.samples.windows(2) {
                 ensure!(pair[0].1 != pair[1].1, "I21 doubled: target {target} has {pair:?}");
             }
-            // A delayed scrape can be close to the next one, but three never fit into one interval.
+            // A delayed scrape can be close to the next one, but three scrapes never fall within
+            // one scrape interval.
             for triple in series.samples.windows(3) {
                 ensure!(
                     triple[2].0 - triple[0].0 >= INTERVAL_MS,

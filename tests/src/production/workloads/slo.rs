@@ -1,5 +1,6 @@
-//! An SLO of a service that fails a tenth of its requests during the whole run, and one of a service that disappears at the
-//! start. `alerting` checks their pages.
+//! A workload with two SLOs: one of a service that fails a tenth of its requests during the whole
+//! run, and one of a service that disappears at the start. The `alerting` workload checks their
+//! paging alerts.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -36,7 +37,7 @@ fn absent_service_slo_file() -> Value {
             "page_alert": {"disable": true},
             "ticket_alert": {"disable": true},
             // The cluster evaluates this alert before the service has written its samples, so `for`
-            // must be long enough to prevent a page then.
+            // must be long enough to keep it from firing then.
             "no_data_alert": {"window": "30s", "for": "40s"},
         },
     });
@@ -44,7 +45,7 @@ fn absent_service_slo_file() -> Value {
 }
 
 impl Workload for Slo {
-    fn add_config(&self, config: &mut Config) -> Result<()> {
+    fn add_workload_config(&self, config: &mut Config) -> Result<()> {
         let slo = json!({
             "name": "availability",
             "objective": 99.9,
@@ -57,11 +58,11 @@ impl Workload for Slo {
         let file = config
             .write_file("slo.yml", &json!({"version": "prometheus/v1", "service": "api", "slos": [slo]}))?;
         let absent_file = config.write_file("absent-slo.yml", &absent_service_slo_file())?;
-        config.merge_fragment(json!({"isobar": {"slo_files": [file, absent_file]}}));
+        config.merge_config_fragment(json!({"isobar": {"slo_files": [file, absent_file]}}));
         Ok(())
     }
 
-    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         let last_requests =
             Series::from_labels(&[("__name__", "gone_total"), ("code", "200"), ("job", ABSENT_SERVICE)]);
         Api::for_node(cluster, 0)
@@ -84,13 +85,15 @@ impl Workload for Slo {
     }
 
     fn wait_for_progress(&mut self, _api: &Api) -> Result<()> {
-        self.sender.wait_for_progress()
+        self.sender.wait_for_next_acknowledged_batch()
     }
 
-    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         for (code, count) in REQUESTS_PER_ROUND {
             let selector = format!("requests_total{{code='{code}'}}");
-            self.sender.check_series(api, &selector, as_of_ms, |round| (round * count) as f64)?;
+            self.sender.verify_series_matches_sent_samples(api, &selector, as_of_ms, |round| {
+                (round * count) as f64
+            })?;
         }
         for (time, ratio) in api.query_samples(&format!("{RATIO}[1d]"), as_of_ms)? {
             ensure!((ratio - 0.1).abs() < 1e-9, "I27 SLO: the error ratio is {ratio} at {time}");

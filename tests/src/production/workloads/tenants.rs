@@ -63,14 +63,14 @@ impl Tenants {
 
         let stored_ms = retry_until_ok("the rules of a tenant at its limit are stored", || {
             let now = now_ms();
-            check_rule_output(api, now).map(|()| now)
+            verify_rule_output_is_stored(api, now).map(|()| now)
         })?;
         self.recorded_ms = Some(stored_ms);
         Ok(())
     }
 }
 
-fn check_rule_output(api: &Api, as_of_ms: i64) -> Result<()> {
+fn verify_rule_output_is_stored(api: &Api, as_of_ms: i64) -> Result<()> {
     let recorded = api.query_value(&format!("max_over_time({RECORDED}[1d])"), as_of_ms)?;
     ensure!(
         recorded == Some(MAX_SERIES as f64),
@@ -82,8 +82,8 @@ fn check_rule_output(api: &Api, as_of_ms: i64) -> Result<()> {
 }
 
 impl Workload for Tenants {
-    fn add_config(&self, config: &mut Config) -> Result<()> {
-        config.merge_fragment(json!({"isobar": {"tenancy": {
+    fn add_workload_config(&self, config: &mut Config) -> Result<()> {
+        config.merge_config_fragment(json!({"isobar": {"tenancy": {
             "enabled": true,
             "limits": {"max_series": 100_000},
             "overrides": {
@@ -94,7 +94,7 @@ impl Workload for Tenants {
         Ok(())
     }
 
-    fn start_sending(&mut self, cluster: &Cluster) -> Result<()> {
+    fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         self.sender = Sender::start(cluster, User::Trial, now_ms(), |rounds| {
             let with_samples = |series: Series| {
                 rounds
@@ -109,7 +109,7 @@ impl Workload for Tenants {
     }
 
     fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
-        self.sender.wait_for_progress()?;
+        self.sender.wait_for_next_acknowledged_batch()?;
 
         let excess = trial_tenant_series(MAX_SERIES + self.rejected).with_float(now_ms(), 1.0);
         let (status, body) =
@@ -126,17 +126,18 @@ impl Workload for Tenants {
         Ok(())
     }
 
-    fn check_stored_data(&self, api: &Api, as_of_ms: i64) -> Result<()> {
+    fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         let api = api.with_user(User::Trial);
         for instance in 0..MAX_SERIES {
             let selector = format!("trial_rounds{{instance='{instance}'}}");
-            self.sender.check_series(&api, &selector, as_of_ms, |round| round as f64)?;
+            self.sender
+                .verify_series_matches_sent_samples(&api, &selector, as_of_ms, |round| round as f64)?;
         }
 
         let stored = api.instant_query("count_over_time(trial_rounds[1d])", as_of_ms)?;
         ensure!(stored.len() == MAX_SERIES, "I29 limit: the tenant has stored {stored:?}");
         if self.recorded_ms.is_some_and(|since| since < as_of_ms) {
-            check_rule_output(&api, as_of_ms)?;
+            verify_rule_output_is_stored(&api, as_of_ms)?;
         }
 
         let others = format!(

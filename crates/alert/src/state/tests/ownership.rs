@@ -47,7 +47,10 @@ fn multi_tenant_harness(has_config: bool) -> Harness {
         TenantConfig::new(&shop, parsed, Arc::new(NoTransport), http_client::Firewall::default());
     let configs = has_config.then(|| (shop, Arc::new(shop_config))).into_iter().collect();
     let tenants = Tenants { is_enabled: true, configs, ..Tenants::default() };
-    Harness { config: Config { tenants, ..config_with_receiver("operator") }, ..new_harness() }
+    Harness {
+        config: Config { tenants, ..config_with_receiver("operator") },
+        ..new_notification_test_harness()
+    }
 }
 
 fn alert_owned_by_tenant(text: &str, owner: Option<&str>, minute: i64, end_minute: i64) -> Alert {
@@ -61,7 +64,7 @@ fn alert_owned_by_tenant(text: &str, owner: Option<&str>, minute: i64, end_minut
 impl Harness {
     /// Inserts an alert, flushes at `minute` and marks the notifications as delivered. Returns
     /// their descriptions.
-    fn insert_and_flush(
+    fn insert_alert_and_flush(
         &mut self,
         text: &str,
         owner: Option<&str>,
@@ -81,10 +84,10 @@ impl Harness {
     /// Simulates a failover: restores the state from the persisted records, as the next lease
     /// holder does.
     fn simulate_failover(&mut self, records: &mut BTreeMap<Vec<u8>, Option<Vec<u8>>>, minute: i64) {
-        records.extend(self.state.take_changes());
+        records.extend(self.state.take_changed_records());
         let kept = records.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?)));
         self.state = State::from_records(kept).0;
-        self.state.resume_after_takeover(&self.config, START + minute * MINUTE);
+        self.state.resume_alerting_after_lease_takeover(&self.config, START + minute * MINUTE);
     }
 }
 
@@ -95,31 +98,31 @@ fn alerts_of_two_tenants_with_equal_labels_stay_separate() {
     {
         let mut harness = multi_tenant_harness(true);
         assert_eq!(
-            harness.insert_and_flush(LABELS, first, 1, 999),
+            harness.insert_alert_and_flush(LABELS, first, 1, 999),
             [format!("{to_first} 1+0 first notification")]
         );
         assert_eq!(
-            harness.insert_and_flush(LABELS, second, 2, 999),
+            harness.insert_alert_and_flush(LABELS, second, 2, 999),
             [format!("{to_second} 1+0 first notification")]
         );
 
         let forged = format!("{LABELS} isobar_owner={}", second.unwrap());
         assert!(
-            harness.insert_and_flush(&forged, first, 3, 3).is_empty(),
+            harness.insert_alert_and_flush(&forged, first, 3, 3).is_empty(),
             "a forged label does not resolve the alert of the other owner"
         );
         assert_eq!(
-            harness.insert_and_flush(LABELS, first, 4, 4),
+            harness.insert_alert_and_flush(LABELS, first, 4, 4),
             [format!("{to_first} 0+1 all alerts resolved")]
         );
 
-        harness.state.collect_garbage(START + 99 * MINUTE);
+        harness.state.remove_expired_alerting_records(START + 99 * MINUTE);
         assert!(
-            harness.insert_and_flush(LABELS, second, 100, 999).is_empty(),
+            harness.insert_alert_and_flush(LABELS, second, 100, 999).is_empty(),
             "the second alert keeps its identity"
         );
         assert_eq!(
-            harness.insert_and_flush(LABELS, second, 102, 102),
+            harness.insert_alert_and_flush(LABELS, second, 102, 102),
             [format!("{to_second} 0+1 all alerts resolved")]
         );
     }
@@ -133,10 +136,10 @@ fn silences_and_inhibition_apply_only_to_the_owning_tenant() {
             Silence { matchers: parse_matchers("alertname=A").unwrap(), ..maintenance_silence() };
         (silence.starts_at, silence.ends_at) = (START, START + 99 * MINUTE);
         silence.confine_to_tenant(&TenantId::new(tenant).unwrap()).unwrap();
-        harness.state.set_silence(silence, tenant, START).unwrap();
+        harness.state.create_or_update_silence(silence, tenant, START).unwrap();
     }
 
-    harness.insert_and_flush("alertname=Outage tenant=shop", OPERATOR, 1, 999);
+    harness.insert_alert_and_flush("alertname=Outage tenant=shop", OPERATOR, 1, 999);
     // A tenant's alert may have a different `tenant` label or none, because of alert relabelling.
     for (text, owner) in
         [(LABELS, OPERATOR), (LABELS, SHOP), ("alertname=A", SHOP), ("alertname=A tenant=bank", SHOP)]
@@ -156,14 +159,14 @@ fn rolling_upgrade_notifies_the_operator_only_once() {
     for has_config in [false, true] {
         let mut harness = multi_tenant_harness(has_config);
         let mut records = BTreeMap::new();
-        let mut sent = harness.insert_and_flush(LABELS, None, 1, 999);
+        let mut sent = harness.insert_alert_and_flush(LABELS, None, 1, 999);
         harness.simulate_failover(&mut records, 2);
-        sent.extend(harness.insert_and_flush(LABELS, OPERATOR, 2, 999));
+        sent.extend(harness.insert_alert_and_flush(LABELS, OPERATOR, 2, 999));
         // The rule moves to a node that runs an earlier Isobar version, whose alerts have no owner.
-        sent.extend(harness.insert_and_flush(LABELS, None, 4, 999));
+        sent.extend(harness.insert_alert_and_flush(LABELS, None, 4, 999));
         harness.simulate_failover(&mut records, 6);
-        sent.extend(harness.insert_and_flush(LABELS, OPERATOR, 6, 999));
-        sent.extend(harness.insert_and_flush(LABELS, OPERATOR, 8, 8));
+        sent.extend(harness.insert_alert_and_flush(LABELS, OPERATOR, 6, 999));
+        sent.extend(harness.insert_alert_and_flush(LABELS, OPERATOR, 8, 8));
 
         let expected = [
             "shop 1+0 first notification",

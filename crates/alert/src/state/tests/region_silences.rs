@@ -6,10 +6,14 @@ use crate::{LatestSilences, RegionSilences};
 
 const REGION_NAMES: [&str; 3] = ["eu", "us", "za"];
 
-fn silence_for_regions(regions: &[&str], matchers: &str) -> Silence {
+fn new_silence_for_regions(regions: &[&str], matchers: &str) -> Silence {
     let mut silence = Silence { matchers: parse_matchers(matchers).unwrap(), ..maintenance_silence() };
     let names: Vec<_> = regions.iter().map(|name| (*name).to_owned()).collect();
-    silence.assign_to_regions(names.clone(), (regions.len() < REGION_NAMES.len()).then_some(names), None);
+    silence.scope_silence_to_regions(
+        names.clone(),
+        (regions.len() < REGION_NAMES.len()).then_some(names),
+        None,
+    );
     silence
 }
 
@@ -36,7 +40,7 @@ fn poll_region_silences(regions: &[Harness; 3], index: usize) -> RegionSilences 
 
 /// Runs one repair round of a frontend that can reach the regions in `reachable`. Returns the
 /// number of repairs.
-fn run_repair_round(regions: &mut [Harness; 3], reachable: &[usize], now: i64) -> usize {
+fn run_silence_repair_round(regions: &mut [Harness; 3], reachable: &[usize], now: i64) -> usize {
     let mut latest = LatestSilences::default();
     for &index in reachable {
         latest.add_region_silences(
@@ -56,7 +60,7 @@ fn run_repair_round(regions: &mut [Harness; 3], reachable: &[usize], now: i64) -
         );
         for silence in missed.into_values().flatten() {
             let Harness { state, config, .. } = &mut regions[index];
-            state.repair_silence(silence, None, config, now).unwrap();
+            state.store_silence_if_newer(silence, None, config, now).unwrap();
             repairs += 1;
         }
     }
@@ -71,26 +75,32 @@ fn muted_alerts_by_region(regions: &[Harness; 3], now: i64) -> [Option<[bool; 4]
 
 #[test]
 fn regional_silence_mutes_global_alerts_about_that_region_everywhere() {
-    let mut regions = REGION_NAMES.map(|_| new_harness());
-    regions[2].state.set_silence(silence_for_regions(&["za"], "alertname=~\".+\""), "id", START).unwrap();
-    run_repair_round(&mut regions, &[0, 1, 2], START);
+    let mut regions = REGION_NAMES.map(|_| new_notification_test_harness());
+    regions[2]
+        .state
+        .create_or_update_silence(new_silence_for_regions(&["za"], "alertname=~\".+\""), "id", START)
+        .unwrap();
+    run_silence_repair_round(&mut regions, &[0, 1, 2], START);
 
     let copy = Some([false, false, true, false]);
     assert_eq!(muted_alerts_by_region(&regions, START), [copy, copy, Some([true, false, true, false])]);
     assert_eq!(
-        regions[0].state.silences["id"].authored_matchers(),
+        regions[0].state.silences["id"].user_written_matchers(),
         parse_matchers("alertname=~\".+\"").unwrap()
     );
 }
 
 #[test]
 fn user_matchers_on_the_scope_label_are_preserved() {
-    let local = silence_for_regions(&["eu"], "job=db,__scope__!=global");
+    let local = new_silence_for_regions(&["eu"], "job=db,__scope__!=global");
     assert_eq!(which_test_alerts_are_muted(&local, START), [true, false, false, false]);
 
-    let global = silence_for_regions(&["eu"], "__scope__=global");
+    let global = new_silence_for_regions(&["eu"], "__scope__=global");
     assert_eq!(
-        which_test_alerts_are_muted(&global.to_global_copy("eu").revert_global_copy(), START),
+        which_test_alerts_are_muted(
+            &global.copy_for_global_alerts_only("eu").original_of_copied_silence(),
+            START
+        ),
         [false, true, false, false]
     );
 }
@@ -108,9 +118,9 @@ fn local_silence_mutes_alerts_about_other_regions_only_by_alert_name() {
             "{matchers}"
         );
 
-        let mut copy = Arc::new(silence).to_peer_version().to_global_copy("eu");
+        let mut copy = Arc::new(silence).to_silence_for_peer_regions().copy_for_global_alerts_only("eu");
         assert_eq!(which_test_alerts_are_muted(&copy, START), [false, true, names_them, true], "{matchers}");
-        copy.clear_scope();
+        copy.remove_scope_annotations();
         assert_eq!(
             which_test_alerts_are_muted(&copy, START),
             [false, true, names_them, true],
@@ -121,14 +131,14 @@ fn local_silence_mutes_alerts_about_other_regions_only_by_alert_name() {
 
 #[test]
 fn missed_silence_creation_extension_and_expiry_are_repaired() {
-    let mut regions = REGION_NAMES.map(|_| new_harness());
+    let mut regions = REGION_NAMES.map(|_| new_notification_test_harness());
     // The clock of region `eu` is ahead, and region `us` first gets a copy of the silence directly
     // from `eu`.
-    let mut silence = silence_for_regions(&REGION_NAMES, "job=db");
-    regions[0].state.set_silence(silence.clone(), "id", START + MINUTE).unwrap();
+    let mut silence = new_silence_for_regions(&REGION_NAMES, "job=db");
+    regions[0].state.create_or_update_silence(silence.clone(), "id", START + MINUTE).unwrap();
     let shared = regions[0].state.silences_to_share_with_peers(&["A".to_owned()].into(), |_| true);
     regions[1].state.merge_peer_silences("eu", &shared, START);
-    assert_eq!(run_repair_round(&mut regions, &[1, 2], START), 2);
+    assert_eq!(run_silence_repair_round(&mut regions, &[1, 2], START), 2);
     assert_eq!(muted_alerts_by_region(&regions, START + MINUTE), [Some([true; 4]); 3]);
 
     // Clients may drop the annotations when they update a silence.
@@ -137,9 +147,9 @@ fn missed_silence_creation_extension_and_expiry_are_repaired() {
         annotations: BTreeMap::new(),
         ..Silence::clone(&regions[2].state.silences["id"])
     };
-    assert_eq!(regions[2].state.set_silence(silence, "other", START).unwrap(), "id");
+    assert_eq!(regions[2].state.create_or_update_silence(silence, "other", START).unwrap(), "id");
     let later = START + 60 * MINUTE;
-    run_repair_round(&mut regions, &[0, 1, 2], later);
+    run_silence_repair_round(&mut regions, &[0, 1, 2], later);
     assert_eq!(
         muted_alerts_by_region(&regions, later),
         [Some([true; 4]); 3],
@@ -147,18 +157,18 @@ fn missed_silence_creation_extension_and_expiry_are_repaired() {
     );
 
     regions[1].state.expire_silence("id", later);
-    run_repair_round(&mut regions, &[0, 1, 2], later);
+    run_silence_repair_round(&mut regions, &[0, 1, 2], later);
     assert_eq!(muted_alerts_by_region(&regions, later), [Some([false; 4]); 3]);
-    assert_eq!(run_repair_round(&mut regions, &[0, 1, 2], later), 0);
+    assert_eq!(run_silence_repair_round(&mut regions, &[0, 1, 2], later), 0);
 }
 
 const MONTH: i64 = 6 * SILENCE_RETENTION_MS;
 
 /// Synchronizes the silences of the first two regions, through a frontend or directly as peers.
 fn sync_silences(regions: &mut [Harness; 3], has_frontend: bool, now: i64) {
-    regions.iter_mut().for_each(|region| region.state.collect_garbage(now));
+    regions.iter_mut().for_each(|region| region.state.remove_expired_alerting_records(now));
     if has_frontend {
-        run_repair_round(regions, &[0, 1], now);
+        run_silence_repair_round(regions, &[0, 1], now);
         return;
     }
     for (from, to) in [(0, 1), (1, 0)] {
@@ -176,11 +186,11 @@ fn regions_with_long_silence(has_frontend: bool) -> [Harness; 3] {
         ..maintenance_silence()
     };
     match has_frontend {
-        true => silence.assign_to_regions(REGION_NAMES.map(str::to_owned).into(), None, None),
+        true => silence.scope_silence_to_regions(REGION_NAMES.map(str::to_owned).into(), None, None),
         false => silence.scope_to_local_region("eu"),
     }
-    let mut regions = REGION_NAMES.map(|_| new_harness());
-    regions[0].state.set_silence(silence, "id", START).unwrap();
+    let mut regions = REGION_NAMES.map(|_| new_notification_test_harness());
+    regions[0].state.create_or_update_silence(silence, "id", START).unwrap();
     regions
 }
 
@@ -192,7 +202,7 @@ fn region_returning_after_weeks_learns_that_a_silence_has_ended() {
         let us = &mut regions[1].state;
         if is_shortened {
             let shortened = Silence { ends_at: START + 2 * MINUTE, ..Silence::clone(&us.silences["id"]) };
-            assert_eq!(us.set_silence(shortened, "other", START + MINUTE).unwrap(), "id");
+            assert_eq!(us.create_or_update_silence(shortened, "other", START + MINUTE).unwrap(), "id");
         } else {
             us.expire_silence("id", START + MINUTE);
         }
@@ -227,13 +237,13 @@ fn region_returning_after_weeks_gets_an_active_silence() {
 #[test]
 fn legacy_silence_is_not_copied_after_the_retention_period() {
     for (now, is_copied) in [(START + MINUTE, true), (START + SILENCE_RETENTION_MS, false)] {
-        let mut regions = REGION_NAMES.map(|_| new_harness());
+        let mut regions = REGION_NAMES.map(|_| new_notification_test_harness());
         let silence = Silence {
             matchers: parse_matchers("job=db").unwrap(),
             ends_at: START + MONTH,
             ..maintenance_silence()
         };
-        regions[0].state.set_silence(silence, "id", START).unwrap();
+        regions[0].state.create_or_update_silence(silence, "id", START).unwrap();
         sync_silences(&mut regions, false, now);
         assert_eq!(muted_alerts_by_region(&regions, now)[1].is_some(), is_copied);
     }
@@ -244,7 +254,11 @@ fn a_silence_is_repaired_only_for_its_own_tenant() {
     for (claimed, is_repaired) in [(Some("a"), true), (Some("b"), false), (None, false)] {
         let mut silence =
             Silence { id: "id".into(), tenant: Some("a".into()), updated_at: START, ..maintenance_silence() };
-        silence.assign_to_regions(REGION_NAMES.map(str::to_owned).into(), None, claimed.map(str::to_owned));
+        silence.scope_silence_to_regions(
+            REGION_NAMES.map(str::to_owned).into(),
+            None,
+            claimed.map(str::to_owned),
+        );
         let mut latest = LatestSilences::default();
         latest.add_region_silences("eu", &[silence], true);
 
@@ -255,12 +269,14 @@ fn a_silence_is_repaired_only_for_its_own_tenant() {
         assert_eq!(tenants, Vec::from_iter(is_repaired.then(|| Some("a".to_owned()))));
     }
 
-    let Harness { mut state, config, .. } = new_harness();
+    let Harness { mut state, config, .. } = new_notification_test_harness();
     let silence = Silence { id: "id".into(), ..maintenance_silence() };
     let [a, b] = ["a", "b"].map(|name| model::TenantId::new(name).unwrap());
-    state.repair_silence(silence.clone(), Some(&a), &config, START).unwrap();
+    state.store_silence_if_newer(silence.clone(), Some(&a), &config, START).unwrap();
     assert!(
-        state.repair_silence(Silence { updated_at: START, ..silence }, Some(&b), &config, START).is_err()
+        state
+            .store_silence_if_newer(Silence { updated_at: START, ..silence }, Some(&b), &config, START)
+            .is_err()
     );
     assert_eq!(state.silences["id"].tenant.as_deref(), Some("a"));
 }

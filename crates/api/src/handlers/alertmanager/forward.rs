@@ -40,8 +40,8 @@ pub(crate) struct ForwardedResponseHead {
     pub(crate) media: String,
 }
 
-/// Marks a request that was forwarded to this node and must not be forwarded again. On a response,
-/// it signals that this node does not hold the lease.
+/// Marks an Alertmanager request that was forwarded to this node and must not be forwarded again.
+/// On a response, it signals that this node does not hold the alerting lease.
 #[derive(Clone)]
 pub(crate) struct Forwarded;
 
@@ -86,14 +86,17 @@ pub fn decode_forwarded_response(response: &[u8]) -> Result<(u16, &[u8]), Failur
 
 /// Returns whether this node serves an alerting request with `method` itself, instead of forwarding
 /// it to the lease holder.
-pub(crate) fn can_serve_locally(state: &ApiState, method: &Method) -> bool {
+pub(crate) fn can_serve_alerting_locally(state: &ApiState, method: &Method) -> bool {
     let Some(rules) = &state.rules else { return true };
     let is_read = method == Method::GET;
-    rules.alerting.holds_lease() || is_read && rules.alerting.serves_from_replica()
+    rules.alerting.holds_lease() || is_read && rules.alerting.is_serving_reads_from_replica()
 }
 
 /// Forwards the request of a client to the lease holder, and returns its response.
-pub(crate) async fn forward_request(state: &ApiState, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn forward_request_to_lease_holder(
+    state: &ApiState,
+    request: Request,
+) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let tenant = alerting_tenant(&parts, state)?;
     let settings = &state.settings;
@@ -144,7 +147,7 @@ async fn send_with_retry(
 ) -> Result<Vec<u8>, Failure> {
     let started = tokio::time::Instant::now();
     loop {
-        match holder.send_request(request.clone()).await {
+        match holder.send_to_lease_holder(request.clone()).await {
             Err(failure)
                 if failure.code == Code::Unavailable
                     && is_idempotent

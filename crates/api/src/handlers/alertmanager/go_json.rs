@@ -56,7 +56,7 @@ fn replace_lone_surrogates(json: &str) -> Cow<'_, str> {
 /// A type that is decoded like a Go struct, through [`Object`].
 pub(crate) trait Fields: Default {
     /// Reads the value of the key `name`, which is in lower case, from `map`.
-    fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
+    fn read_json_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
 }
 
 /// Deserializes a `T` from a JSON object like a Go struct. `null` gives the default value.
@@ -84,7 +84,7 @@ impl<'de, T: Fields> Visitor<'de> for ObjectVisitor<T> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<T, A::Error> {
         let mut object = T::default();
         while let Some(name) = map.next_key::<String>()? {
-            object.read_field(&name.to_lowercase(), &mut map)?;
+            object.read_json_field(&name.to_lowercase(), &mut map)?;
         }
         Ok(object)
     }
@@ -96,7 +96,7 @@ pub(super) fn skip_value<'de, A: MapAccess<'de>>(map: &mut A) -> Result<(), A::E
 }
 
 /// Reads a map of strings, in which `null` is the empty string. A repeated key adds to the map.
-pub(super) fn read_string_map<'de, A: MapAccess<'de>>(
+pub(super) fn read_json_string_map<'de, A: MapAccess<'de>>(
     into: &mut Option<BTreeMap<String, String>>,
     map: &mut A,
 ) -> Result<(), A::Error> {

@@ -12,8 +12,8 @@ use model::{Failure, Labels};
 use serde::de::MapAccess;
 
 use super::forward::FromRules;
-use super::go_json::{Fields, Object, read_string_map, skip_value};
-use super::{RequestRejection, parse_json_body, parse_posted_time, read_json_body, require_alerting};
+use super::go_json::{Fields, Object, read_json_string_map, skip_value};
+use super::{RequestRejection, parse_json_body, parse_posted_time, read_json_body, require_alerting_handle};
 use crate::http::offload::run_on_query_thread;
 use crate::state::SharedState;
 
@@ -39,15 +39,15 @@ pub(crate) struct PostedAlert {
 }
 
 impl Fields for PostedAlert {
-    fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn read_json_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         let field = match name {
-            "labels" => return read_string_map(&mut self.labels, map),
-            "annotations" => return read_string_map(&mut self.annotations, map),
+            "labels" => return read_json_string_map(&mut self.labels, map),
+            "annotations" => return read_json_string_map(&mut self.annotations, map),
             "startsat" => &mut self.starts_at,
             "endsat" => &mut self.ends_at,
             "generatorurl" => &mut self.generator_url,
-            // Alertmanager ignores these keys, so a client may send any JSON type in them, and that
-            // must not be an error.
+            // Alertmanager ignores the keys `updatedAt` and `owner`, so a client may send any JSON
+            // type in them, and that must not be an error.
             "updatedat" | "owner" => {
                 let field = if name == "owner" { &mut self.owner } else { &mut self.updated_at };
                 *field = map.next_value::<serde_json::Value>()?.as_str().map(str::to_owned);
@@ -118,8 +118,8 @@ impl PostedAlert {
             // which `Alerting::put_alerts` then sets as the owner.
             owner: if from_rules { self.owner.clone() } else { Some(model::TenantId::ANONYMOUS.to_owned()) },
             evidence: self.evidence.clone().filter(|_| from_rules),
-            // Nodes of earlier versions forward client requests without marking them, so these look
-            // like alerts from rules. They differ in having no `updatedAt`.
+            // Nodes of earlier versions forward clients' alerts without marking them as such, so
+            // they look like alerts from rules. Unlike those, they have no `updatedAt`.
             expiry: if from_rules && (1..ends_at).contains(&updated_at) {
                 Expiry::Held
             } else {
@@ -160,7 +160,7 @@ pub(crate) async fn post_alerts(
     request: Request,
 ) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
-    let alerting = require_alerting(&state, &parts)?;
+    let alerting = require_alerting_handle(&state, &parts)?;
     let from_rules = parts.extensions.get::<FromRules>().is_some();
     let body = read_json_body(&state, Request::from_parts(parts, body)).await?;
     let drop_counter = alerting.clone();

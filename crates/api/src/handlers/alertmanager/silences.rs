@@ -12,10 +12,11 @@ use model::{MatchOp, Matcher};
 use query::LocalRegion;
 use serde::de::MapAccess;
 
-use super::go_json::{Fields, Object, read_string_map, skip_value};
+use super::go_json::{Fields, Object, read_json_string_map, skip_value};
 use super::{
-    RequestRejection, bool_param_or_true, format_date_time, parse_json_body, parse_matchers_param,
-    parse_posted_time, push_string_field, push_string_map, read_json_body, require_alerting, tenant_alerting,
+    RequestRejection, alerting_handle_for_tenant, bool_param_or_true, format_date_time, parse_json_body,
+    parse_matchers_param, parse_posted_time, push_json_string_field, push_json_string_map, read_json_body,
+    require_alerting_handle,
 };
 use crate::encode::{push_json_array, push_json_string};
 use crate::handlers::region_matchers::is_region_matcher;
@@ -30,25 +31,25 @@ fn push_silence(out: &mut String, silence: &Silence, now: i64) {
     out.push_str(r#","status":{"state":"#);
     push_json_string(out, silence.state_at(now).as_str());
     out.push('}');
-    push_string_field(out, "updatedAt", &format_date_time(silence.updated_at));
+    push_json_string_field(out, "updatedAt", &format_date_time(silence.updated_at));
 
     out.push_str(r#","annotations":"#);
-    push_string_map(out, &silence.annotations);
-    push_string_field(out, "comment", &silence.comment);
-    push_string_field(out, "createdBy", &silence.created_by);
-    push_string_field(out, "endsAt", &format_date_time(silence.ends_at));
+    push_json_string_map(out, &silence.annotations);
+    push_json_string_field(out, "comment", &silence.comment);
+    push_json_string_field(out, "createdBy", &silence.created_by);
+    push_json_string_field(out, "endsAt", &format_date_time(silence.ends_at));
 
     out.push_str(r#","matchers":"#);
     push_json_array(out, &silence.matchers, |out, matcher| {
-        let is_equal = matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex);
-        let is_regex = matches!(matcher.op(), MatchOp::Regex | MatchOp::NotRegex);
+        let is_equal = matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex);
+        let is_regex = matches!(matcher.match_op(), MatchOp::Regex | MatchOp::NotRegex);
         out.push_str(&format!(r#"{{"isEqual":{is_equal},"isRegex":{is_regex}"#));
-        push_string_field(out, "name", matcher.name());
-        push_string_field(out, "value", matcher.value());
+        push_json_string_field(out, "name", matcher.name());
+        push_json_string_field(out, "value", matcher.value());
         out.push('}');
     });
 
-    push_string_field(out, "startsAt", &format_date_time(silence.starts_at));
+    push_json_string_field(out, "startsAt", &format_date_time(silence.starts_at));
     if let Some(schedule) = &silence.schedule {
         out.push_str(r#","timeIntervals":"#);
         out.push_str(schedule.as_json());
@@ -83,7 +84,9 @@ pub(crate) async fn list_silences(
         (SilenceState::Expired, bool_param_or_true(&params, "expired")),
     ];
     let now = state.clock.now_ms();
-    let Some(alerting) = tenant_alerting(&state, &params) else { return Ok(json_response("[]".into())) };
+    let Some(alerting) = alerting_handle_for_tenant(&state, &params) else {
+        return Ok(json_response("[]".into()));
+    };
     let mut silences = alerting.list_silences().await;
 
     let text = run_on_query_thread(move || {
@@ -118,7 +121,7 @@ pub(crate) async fn get_silence(
     params: Params,
 ) -> Result<Response, RequestRejection> {
     validate_silence_id(&id)?;
-    let Some(alerting) = tenant_alerting(&state, &params) else {
+    let Some(alerting) = alerting_handle_for_tenant(&state, &params) else {
         return Ok(StatusCode::NOT_FOUND.into_response());
     };
     Ok(match alerting.get_silence(&id).await {
@@ -137,7 +140,7 @@ pub(crate) async fn expire_silence(
     params: Params,
 ) -> Result<Response, RequestRejection> {
     validate_silence_id(&id)?;
-    let found = match tenant_alerting(&state, &params) {
+    let found = match alerting_handle_for_tenant(&state, &params) {
         Some(alerting) => alerting.expire_silence(&id).await?,
         None => false,
     };
@@ -167,7 +170,7 @@ struct PostedMatcher {
 }
 
 impl Fields for PostedSilence {
-    fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn read_json_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
             "id" => self.id = map.next_value()?,
             "matchers" => self.matchers = map.next_value()?,
@@ -175,7 +178,7 @@ impl Fields for PostedSilence {
             "endsat" => self.ends_at = map.next_value()?,
             "createdby" => self.created_by = map.next_value()?,
             "comment" => self.comment = map.next_value()?,
-            "annotations" => read_string_map(&mut self.annotations, map)?,
+            "annotations" => read_json_string_map(&mut self.annotations, map)?,
             "timeintervals" => self.time_intervals = map.next_value()?,
             _ => skip_value(map)?,
         }
@@ -184,7 +187,7 @@ impl Fields for PostedSilence {
 }
 
 impl Fields for PostedMatcher {
-    fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn read_json_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
             "name" => self.name = map.next_value()?,
             "value" => self.value = map.next_value()?,
@@ -291,7 +294,7 @@ pub(crate) async fn post_silence(
 ) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
     let params = Params::from_url(&parts.uri)?;
-    let alerting = require_alerting(&state, &parts)?;
+    let alerting = require_alerting_handle(&state, &parts)?;
     let id = new_silence_id(&params)?;
     let silence = read_and_validate_silence(&state, Request::from_parts(parts, body)).await?;
     store_silence(&state, &alerting, &params, silence, id).await
@@ -308,7 +311,7 @@ pub(crate) async fn store_silence(
     // Only a multi-region frontend passes `new_id`, and only such a frontend may set the regions to
     // which a silence applies.
     if params.get("new_id").is_empty() {
-        silence.clear_scope();
+        silence.remove_scope_annotations();
         let region_matcher = silence.matchers.iter().find(|matcher| is_region_matcher(matcher));
         if let Some(matcher) = region_matcher.filter(|_| !state.federation.regions().is_empty()) {
             return Err(RequestRejection::bad_request(format!(

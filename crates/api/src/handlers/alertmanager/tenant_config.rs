@@ -52,7 +52,7 @@ pub(crate) async fn get_config_or_alerts(
     let not_found =
         || ApiError::new(ErrorKind::NotFound, format!("tenant {tenant} has no Alertmanager configuration"));
     let headers = [(header::CONTENT_TYPE, "application/yaml"), (header::CACHE_CONTROL, "no-store")];
-    Ok((headers, store.get_config(&tenant)?.ok_or_else(not_found)?).into_response())
+    Ok((headers, store.get_alertmanager_config(&tenant)?.ok_or_else(not_found)?).into_response())
 }
 
 pub(crate) async fn set_tenant_config(
@@ -62,7 +62,7 @@ pub(crate) async fn set_tenant_config(
     let (parts, body) = request.into_parts();
     let (store, tenant) = config_store_and_tenant(&state, &parts)?;
     store
-        .set_config(
+        .set_alertmanager_config(
             tenant,
             Some(read_body_limited(body, MAX_BYTES, state.settings.body_timeout).await?.into()),
         )
@@ -75,6 +75,6 @@ pub(crate) async fn delete_tenant_config(
     request: Parts,
 ) -> Result<StatusCode, ApiError> {
     let (store, tenant) = config_store_and_tenant(&state, &request)?;
-    store.set_config(tenant, None).await?;
+    store.set_alertmanager_config(tenant, None).await?;
     Ok(StatusCode::OK)
 }

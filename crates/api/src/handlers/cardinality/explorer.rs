@@ -11,7 +11,9 @@ use model::{METRIC_NAME, Matcher, TimeRange};
 use serde_json::{Value, json};
 
 use super::reads::ReadsByName;
-use super::{DAY_MS, count_series, parse_row_limit, series_count_request, suggestions, top_ranked_names};
+use super::{
+    DAY_MS, count_series, parse_row_limit, select_top_ranked_names, series_count_request, suggestions,
+};
 use crate::error::ApiError;
 use crate::http::body::success_with_warnings;
 use crate::http::offload::run_on_query_thread;
@@ -55,9 +57,9 @@ pub(super) async fn explore_cardinality(
     let previous_day = CardinalityRequest {
         count_by: vec![METRIC_NAME.into(), "job".into()],
         with_labels: true,
-        ..series_count_request(&state, &params, TimeRange::closed(start - DAY_MS, start - 1))?
+        ..series_count_request(&state, &params, TimeRange::from_inclusive_bounds(start - DAY_MS, start - 1))?
     };
-    let range = TimeRange::closed(start, start + DAY_MS - 1);
+    let range = TimeRange::from_inclusive_bounds(start, start + DAY_MS - 1);
     let selected = CardinalityRequest { range, with_bytes: true, focus, ..previous_day.clone() };
 
     let mut comparison = DayComparison {
@@ -85,7 +87,7 @@ fn series_counts_by_label<'r>(
 }
 
 impl DayComparison {
-    fn growth_rank(&self, now: u64, before: u64) -> i64 {
+    fn series_growth_sort_key(&self, now: u64, before: u64) -> i64 {
         if self.order == SortOrder::Growth { now as i64 - before as i64 } else { 0 }
     }
 
@@ -105,24 +107,26 @@ impl DayComparison {
                 } else {
                     0
                 };
-                (value, (self.growth_rank(series, before), bytes, series, before))
+                (value, (self.series_growth_sort_key(series, before), bytes, series, before))
             },
         );
 
-        let rows = top_ranked_names(ranked, self.limit).into_iter().map(|(value, (.., series, before))| {
-            let mut matchers = self.matchers.clone();
-            matchers.retain(|matcher| matcher.name() != label);
-            matchers.push(Matcher::equal(label, value));
-            let selector = suggestions::format_selector(&matchers);
-            let mut row = json!({"name": value, "series": series, "previous": before, "selector": selector});
-            if label == METRIC_NAME {
-                (row["bytes"], row["reads"]) =
-                    (self.metric_disk_bytes(value).into(), self.reads.read_count(value).0.into());
-            } else {
-                row["labelValues"] = self.day.focus.values_by_job.get(value).copied().unwrap_or(0).into();
-            }
-            row
-        });
+        let rows =
+            select_top_ranked_names(ranked, self.limit).into_iter().map(|(value, (.., series, before))| {
+                let mut matchers = self.matchers.clone();
+                matchers.retain(|matcher| matcher.name() != label);
+                matchers.push(Matcher::equal(label, value));
+                let selector = suggestions::format_selector(&matchers);
+                let mut row =
+                    json!({"name": value, "series": series, "previous": before, "selector": selector});
+                if label == METRIC_NAME {
+                    (row["bytes"], row["reads"]) =
+                        (self.metric_disk_bytes(value).into(), self.reads.metric_read_count(value).0.into());
+                } else {
+                    row["labelValues"] = self.day.focus.values_by_job.get(value).copied().unwrap_or(0).into();
+                }
+                row
+            });
         rows.collect()
     }
 
@@ -130,13 +134,13 @@ impl DayComparison {
         let Self { day, previous, reads, .. } = self;
         let labels = day.labels.iter().map(|(name, &(series, values))| {
             let before = previous.labels.get(name).map_or(0, |(_, values)| *values);
-            (name.as_str(), (self.growth_rank(values, before), values, before, series))
+            (name.as_str(), (self.series_growth_sort_key(values, before), values, before, series))
         });
-        let labels = top_ranked_names(labels, self.limit).into_iter().map(|(name, (_, values, before, series))| {
+        let labels = select_top_ranked_names(labels, self.limit).into_iter().map(|(name, (_, values, before, series))| {
             json!({"name": name, "values": values, "previous": before, "series": series})
         });
 
-        let is_unread = |name: &str| reads.read_count(name).0 == 0;
+        let is_unread = |name: &str| reads.metric_read_count(name).0 == 0;
         let unread: Vec<_> =
             series_counts_by_label(day, METRIC_NAME).filter(|(name, _)| is_unread(name)).collect();
         json!({

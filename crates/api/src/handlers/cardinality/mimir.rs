@@ -11,7 +11,9 @@ use model::{Matcher, TimeRange};
 use query::{Options, RawSelection};
 use serde_json::{Value, json};
 
-use super::{count_series, parse_row_limit, parse_selector_param, series_count_request, top_ranked_names};
+use super::{
+    count_series, parse_row_limit, parse_selector_param, select_top_ranked_names, series_count_request,
+};
 use crate::encode::{push_json_array, push_labels};
 use crate::error::ApiError;
 use crate::http::body::json_response;
@@ -27,7 +29,7 @@ fn recent_time_range(state: &ApiState, window_ms: i64) -> TimeRange {
     TimeRange { after: state.clock.now_ms() - window_ms, until: i64::MAX }
 }
 
-fn recent_series_request(state: &ApiState, params: &Params) -> Result<CardinalityRequest, ApiError> {
+fn parse_cardinality_request(state: &ApiState, params: &Params) -> Result<CardinalityRequest, ApiError> {
     match params.get("count_method") {
         "" | "inmemory" => series_count_request(state, params, recent_time_range(state, IN_MEMORY_MS)),
         "active" => series_count_request(state, params, recent_time_range(state, ACTIVE_MS)),
@@ -48,13 +50,13 @@ pub(super) async fn label_names_cardinality(
     let limit = parse_row_limit(&params)?;
     let labels = count_series(
         &state,
-        CardinalityRequest { with_labels: true, ..recent_series_request(&state, &params)? },
+        CardinalityRequest { with_labels: true, ..parse_cardinality_request(&state, &params)? },
     )
     .await?
     .labels;
     let response = run_on_query_thread(move || {
         let largest =
-            top_ranked_names(labels.iter().map(|(name, (_, values))| (name.as_str(), values)), limit)
+            select_top_ranked_names(labels.iter().map(|(name, (_, values))| (name.as_str(), values)), limit)
                 .into_iter();
         json!({
             "label_values_count_total": labels.values().map(|(_, values)| values).sum::<u64>(),
@@ -78,7 +80,7 @@ pub(super) async fn label_values_cardinality(
     }
 
     let limit = parse_row_limit(&params)?;
-    let selected = recent_series_request(&state, &params)?;
+    let selected = parse_cardinality_request(&state, &params)?;
     let report =
         count_series(&state, CardinalityRequest { count_by: Vec::from_iter(names), ..selected.clone() })
             .await?;
@@ -93,9 +95,9 @@ pub(super) async fn label_values_cardinality(
             .by_value
             .iter()
             .map(|(name, values)| (name.as_str(), values.iter().map(|value| value.1).sum::<u64>()));
-        let labels = top_ranked_names(sums.filter(|(_, series)| *series > 0), MAX_LABEL_NAMES).into_iter().map(|(name, series)| {
+        let labels = select_top_ranked_names(sums.filter(|(_, series)| *series > 0), MAX_LABEL_NAMES).into_iter().map(|(name, series)| {
             let values = &report.by_value[name];
-            let largest = top_ranked_names(values.iter().map(|(value, series)| (value.as_str(), *series)), limit).into_iter();
+            let largest = select_top_ranked_names(values.iter().map(|(value, series)| (value.as_str(), *series)), limit).into_iter();
             let largest = Value::from_iter(largest.map(|(value, series)| json!({"label_value": value, "series_count": series})));
             json!({"label_name": name, "label_values_count": values.len(), "series_count": series, "cardinality": largest})
         });
@@ -143,8 +145,10 @@ pub(super) async fn active_histogram_metrics(
         metrics.entry(series.labels.metric_name().to_owned()).or_default().push(buckets);
         Ok(size_of::<usize>() as u64)
     };
-    let metrics =
-        state.local_frontend.select_raw("cardinality", selections, &options, BTreeMap::new(), visit).await?;
+    let metrics = state
+        .local_frontend
+        .select_raw_samples("cardinality", selections, &options, BTreeMap::new(), visit)
+        .await?;
 
     let data = metrics.iter().map(|(name, buckets)| {
         let sum: usize = buckets.iter().sum();

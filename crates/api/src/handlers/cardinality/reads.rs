@@ -10,7 +10,7 @@ use model::{METRIC_NAME, TenantId, TimeRange};
 use query::{Options, ReadCount};
 use serde_json::{Value, json};
 
-use super::{DAY_MS, top_ranked_names};
+use super::{DAY_MS, select_top_ranked_names};
 use crate::error::ApiError;
 use crate::http::body::json_response;
 use crate::http::offload::run_on_query_thread;
@@ -57,7 +57,7 @@ impl ReadsByName {
         Ok(Self { since: reads.since, names: reads.names, warnings })
     }
 
-    pub(super) fn read_count(&self, name: &str) -> ReadCount {
+    pub(super) fn metric_read_count(&self, name: &str) -> ReadCount {
         self.names.get(name).copied().unwrap_or_default()
     }
 }
@@ -72,7 +72,8 @@ pub(super) async fn metric_names_stats(
     let pattern = Regex::compile_unanchored(params.get("match_pattern"))
         .map_err(|error| ApiError::invalid_parameter("match_pattern", error))?;
 
-    let range = TimeRange::closed((state.clock.now_ms().div_euclid(DAY_MS) - 1) * DAY_MS, i64::MAX);
+    let range =
+        TimeRange::from_inclusive_bounds((state.clock.now_ms().div_euclid(DAY_MS) - 1) * DAY_MS, i64::MAX);
     let reads = ReadsByName::collect_metric_reads(&state, &params.tenant(), range).await?;
     let names = state
         .local_frontend
@@ -80,9 +81,10 @@ pub(super) async fn metric_names_stats(
         .await?;
 
     let response = run_on_query_thread(move || {
-        let matching =
-            names.iter().filter(|name| reads.read_count(name).0 <= max_reads && pattern.is_match(name));
-        let records = top_ranked_names(matching.map(|name| (name, Reverse(reads.read_count(name)))), limit).into_iter().map(|(name, Reverse((count, last_read)))| {
+        let matching = names
+            .iter()
+            .filter(|name| reads.metric_read_count(name).0 <= max_reads && pattern.is_match(name));
+        let records = select_top_ranked_names(matching.map(|name| (name, Reverse(reads.metric_read_count(name)))), limit).into_iter().map(|(name, Reverse((count, last_read)))| {
             json!({"metricName": name, "queryRequestsCount": count, "lastRequestTimestamp": last_read / 1000})
         });
         json!({

@@ -18,7 +18,7 @@ pub(super) fn format_selector(matchers: &[Matcher]) -> String {
     let is_plain = |name: &str| name.contains('_') && NameScheme::Legacy.is_valid_label_name(name);
     let name = name_matchers
         .next()
-        .filter(|m| name_matchers.next().is_none() && m.op() == MatchOp::Equal && is_plain(m.value()));
+        .filter(|m| name_matchers.next().is_none() && m.match_op() == MatchOp::Equal && is_plain(m.value()));
     let rest: Vec<String> =
         matchers.iter().filter(|matcher| Some(*matcher) != name).map(format_matcher).collect();
     let name = name.map_or("", Matcher::value);
@@ -37,7 +37,7 @@ fn quote_yaml(text: &str) -> String {
 /// Returns a relabeling rule for the series that `matchers` select, or `None` if one is negated,
 /// which a single rule cannot express.
 fn relabel_config_yaml(matchers: &[Matcher], action: &str) -> Option<String> {
-    let pattern = |matcher: &Matcher| match matcher.op() {
+    let pattern = |matcher: &Matcher| match matcher.match_op() {
         MatchOp::Equal => {
             let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
             Some(matcher.value().chars().flat_map(escape).collect())

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::error::ApiError;
 use crate::http::body::{Uncompressed, read_write_request};
-use crate::params::request_tenant;
+use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
 use crate::state::SharedState;
 use crate::write_protocol::Protocol;
@@ -36,7 +36,7 @@ const PREFIX_BYTES: usize = 5;
 /// headers, and percent-encoding expands a character to up to 12 bytes.
 const MAX_MESSAGE_CHARS: usize = 600;
 
-pub(crate) async fn export_metrics(State(state): SharedState, request: Request) -> Response {
+pub(crate) async fn receive_otlp_grpc_metrics(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
     let export = async {
@@ -48,7 +48,7 @@ pub(crate) async fn export_metrics(State(state): SharedState, request: Request) 
             )));
         }
         let may_be_gzip = is_gzip_encoded(&parts.headers, &HeaderName::from_static("grpc-encoding"))?;
-        let tenant = request_tenant(&parts, &state)?;
+        let tenant = resolve_request_tenant(&parts, &state)?;
         let body = read_write_request(body, &state.settings).await?;
         store_otlp_message(&sender, tenant, decode_grpc_frame(&body, may_be_gzip)?).await
     };

@@ -19,9 +19,9 @@ use query::{MissingRegions, REGION_LABEL};
 use serde_json::{Value, json};
 
 use super::alerting_call::{AlertingCall, ListFilter};
-use super::lists::{add_region_label, array_field_mut, is_global_alert};
+use super::lists::{add_region_label, is_global_alert, json_array_field_mut};
 use super::sources::{self, RegionSource};
-use super::{MISSING_REGIONS_HEADER, frontend_for_region_request, with_missing_regions_header};
+use super::{MISSING_REGIONS_HEADER, select_frontend_for_region_request, with_missing_regions_header};
 use crate::error::ApiError;
 use crate::error::alertmanager::RequestRejection;
 use crate::handlers::region_matchers::{self, is_region_matcher};
@@ -66,7 +66,10 @@ pub(crate) fn is_multi_region_request(state: &ApiState, request: &Request) -> bo
 
 /// Serves an Alertmanager request across all regions. The future is boxed so that it does not
 /// enlarge the future of every local request.
-pub(crate) fn serve_all_regions(state: Arc<ApiState>, request: Request) -> BoxFuture<'static, Response> {
+pub(crate) fn serve_multi_region_alertmanager_request(
+    state: Arc<ApiState>,
+    request: Request,
+) -> BoxFuture<'static, Response> {
     Box::pin(async move { dispatch_multi_region_request(state, request).await.into_response() })
 }
 
@@ -78,7 +81,7 @@ async fn dispatch_multi_region_request(
     let (parts, body) = request.into_parts();
     let params = Params::from_url(&parts.uri)?;
     params.parse_bool_flag("all_regions")?;
-    frontend_for_region_request(&state, &params)?;
+    select_frontend_for_region_request(&state, &params)?;
 
     let sources = sources::regions_for_request(&state, &params)?;
     let tenant = alerting_tenant(&parts, &state)?;
@@ -123,9 +126,9 @@ fn matchers_select_global_alert(matchers: &[Matcher], alert: &Value) -> bool {
 }
 
 impl MultiRegionRequest {
-    /// Sends each region the call that `call_for` returns for it, if any. Fails if some
-    /// region fails and none succeeds; 404 is not a failure.
-    async fn send_to_regions(
+    /// Sends each region the Alertmanager API call that `call_for` returns for it, if any. Fails if
+    /// some region fails and none succeeds; 404 is not a failure.
+    async fn send_alertmanager_call_to_regions(
         &self,
         call_for: impl Fn(&RegionSource) -> Option<AlertingCall>,
     ) -> Result<Responses<'_>, RequestRejection> {
@@ -133,7 +136,7 @@ impl MultiRegionRequest {
         for source in self.sources.iter().filter(|source| source.is_isobar) {
             let Some(call) = call_for(source) else { continue };
             calls.push(async move {
-                (source, source.call_alerting(&self.state, self.tenant.as_ref(), call).await)
+                (source, source.send_alertmanager_call(&self.state, self.tenant.as_ref(), call).await)
             });
         }
 
@@ -200,23 +203,23 @@ impl MultiRegionRequest {
 
     /// Returns the values of the parameters `names` that are sent to `source`. Matchers on the
     /// region are only passed to federations, because the alerts of a region have no region label.
-    fn list_filter_for(&self, source: &RegionSource, names: &[&str]) -> ListFilter {
+    fn filter_params_for_region(&self, source: &RegionSource, names: &[&str]) -> ListFilter {
         let is_on_region =
             |text: &str| alert::parse_matcher(text).is_ok_and(|matcher| is_region_matcher(&matcher));
-        let forwarded = self.params.pairs().iter().filter(|(name, value)| {
+        let forwarded = self.params.name_value_pairs().iter().filter(|(name, value)| {
             names.contains(&name.as_str()) && (source.is_federation || !is_on_region(value))
         });
         forwarded.cloned().collect()
     }
 
-    async fn get_from_regions(
+    async fn fetch_filtered_lists_from_regions(
         &self,
         list_call: fn(ListFilter) -> AlertingCall,
     ) -> Result<Responses<'_>, RequestRejection> {
         let filter = self.parse_filter_matchers()?;
-        self.send_to_regions(|source| {
+        self.send_alertmanager_call_to_regions(|source| {
             (source.is_selected_by_params(&self.params) && matchers_select_region(&filter, source))
-                .then(|| list_call(self.list_filter_for(source, &FORWARDED_PARAMS)))
+                .then(|| list_call(self.filter_params_for_region(source, &FORWARDED_PARAMS)))
         })
         .await
     }
@@ -230,11 +233,12 @@ impl MultiRegionRequest {
         let list_call =
             if resource == "alerts" { AlertingCall::ListAlerts } else { AlertingCall::ListAlertGroups };
         let (isobar_responses, other_responses) =
-            join(self.get_from_regions(list_call), self.fetch_third_party_alerts(resource)).await;
+            join(self.fetch_filtered_lists_from_regions(list_call), self.fetch_third_party_alerts(resource))
+                .await;
         let mut responses = isobar_responses?;
         let other_responses = other_responses?;
         responses.extend(other_responses);
-        if responses.is_empty() && !self.missing.region_names().is_empty() {
+        if responses.is_empty() && !self.missing.missing_region_names().is_empty() {
             return Err(self.unavailable_error());
         }
 
@@ -262,8 +266,12 @@ impl MultiRegionRequest {
 
     async fn merge_notification_logs(&self) -> Result<Value, RequestRejection> {
         let mut entries = Vec::new();
-        for (source, mut response) in self.get_from_regions(AlertingCall::ListNotifications).await? {
-            for entry in array_field_mut(&mut response, "data").iter_mut().filter(|entry| entry.is_object()) {
+        for (source, mut response) in
+            self.fetch_filtered_lists_from_regions(AlertingCall::ListNotifications).await?
+        {
+            for entry in
+                json_array_field_mut(&mut response, "data").iter_mut().filter(|entry| entry.is_object())
+            {
                 if !source.is_federation {
                     entry["region"] = source.name.as_str().into();
                     if !is_global_alert(entry) {
@@ -287,7 +295,7 @@ impl MultiRegionRequest {
 /// Adds to the alert group `group` the alerts of the group `other` that it does not have yet.
 fn merge_group_alerts(group: &mut Value, other: &mut Value) {
     if let Some(Value::Array(alerts)) = group.get_mut("alerts") {
-        alerts.extend(array_field_mut(other, "alerts").iter_mut().map(Value::take));
+        alerts.extend(json_array_field_mut(other, "alerts").iter_mut().map(Value::take));
         let mut seen = BTreeSet::new();
         alerts.retain(|alert| seen.insert(alert["fingerprint"].to_string()));
     }
@@ -306,7 +314,7 @@ fn add_region_to_alert(item: &mut Value, region: &str) {
     item.get_mut("fingerprint").into_iter().for_each(add_salt);
     item.get_mut("status")
         .into_iter()
-        .flat_map(|status| array_field_mut(status, "inhibitedBy"))
+        .flat_map(|status| json_array_field_mut(status, "inhibitedBy"))
         .for_each(add_salt);
-    array_field_mut(item, "alerts").iter_mut().for_each(|alert| add_region_to_alert(alert, region));
+    json_array_field_mut(item, "alerts").iter_mut().for_each(|alert| add_region_to_alert(alert, region));
 }

@@ -18,8 +18,10 @@ use super::sources::{RegionSource, buffer_response};
 use super::stored_silences;
 use crate::error::ApiError;
 use crate::error::alertmanager::RequestRejection;
-use crate::handlers::alertmanager::forward::{ForwardedRequestHead, can_serve_locally, send_to_lease_holder};
-use crate::handlers::alertmanager::{self, require_tenant_alerting, silences};
+use crate::handlers::alertmanager::forward::{
+    ForwardedRequestHead, can_serve_alerting_locally, send_to_lease_holder,
+};
+use crate::handlers::alertmanager::{self, require_alerting_handle_for_tenant, silences};
 use crate::handlers::rules;
 use crate::params::Params;
 use crate::state::ApiState;
@@ -50,7 +52,7 @@ pub(super) enum AlertingCall {
     ListRegionSilences {
         known_version: Option<String>,
     },
-    /// Stores the versions of silences that the region has missed.
+    /// Stores the silence updates that the region has missed.
     StoreMissedSilences(Vec<Silence>),
 }
 
@@ -115,7 +117,7 @@ impl AlertingCall {
 impl RegionSource {
     /// Carries out `call` in this region on behalf of `tenant`, or of the operator with `None`. A
     /// rejection by the region is a response with an error status, not a failure.
-    pub(super) async fn call_alerting(
+    pub(super) async fn send_alertmanager_call(
         &self,
         state: &Arc<ApiState>,
         tenant: Option<&TenantId>,
@@ -139,27 +141,27 @@ impl RegionSource {
             })?;
         }
 
-        let response = call_own_cluster(state, tenant, call).await.into_response();
+        let response = call_own_cluster_alertmanager(state, tenant, call).await.into_response();
         buffer_response(response).await
     }
 }
 
-/// Carries out `call` on this node or on the lease holder, with the tenancy checks and the size
-/// limit that apply to a request from another frontend.
-async fn call_own_cluster(
+/// Executes the Alertmanager operation `call` on this node or on the holder of the alerting lease,
+/// with the tenancy checks and the size limit that apply to a request from another frontend.
+async fn call_own_cluster_alertmanager(
     state: &Arc<ApiState>,
     tenant: Option<&TenantId>,
     call: AlertingCall,
 ) -> Result<Response, RequestRejection> {
-    let params = Params::for_direct_call(state, tenant, call.query_pairs())?;
+    let params = Params::for_in_process_handler_call(state, tenant, call.query_pairs())?;
     let body = call.encode_body();
     if body.len() > state.settings.max_alertmanager_body_bytes {
         return Err(ApiError::body_too_large(state.settings.max_alertmanager_body_bytes).into());
     }
 
     let method = call.http_method();
-    if can_serve_locally(state, &method) {
-        return call_local_handler(state, call, params, &body).await;
+    if can_serve_alerting_locally(state, &method) {
+        return call_local_alertmanager_handler(state, call, params, &body).await;
     }
 
     let head = ForwardedRequestHead {
@@ -175,7 +177,7 @@ async fn call_own_cluster(
 
 /// Calls the handler of `call`. Silences are decoded from `body`, the encoded form of those in
 /// `call`, so that this cluster validates and stores exactly what other regions receive.
-async fn call_local_handler(
+async fn call_local_alertmanager_handler(
     state: &Arc<ApiState>,
     call: AlertingCall,
     params: Params,
@@ -190,7 +192,7 @@ async fn call_local_handler(
         AlertingCall::GetSilence(id) => silences::get_silence(shared, Path(id), params).await,
         AlertingCall::ExpireSilence(id) => silences::expire_silence(shared, Path(id), params).await,
         AlertingCall::SetSilence { new_id, .. } => {
-            let alerting = require_tenant_alerting(state, params.alerting_tenant.clone())?;
+            let alerting = require_alerting_handle_for_tenant(state, params.alerting_tenant.clone())?;
             let silence = silences::decode_posted_silence(state, body)?;
             silences::store_silence(state, &alerting, &params, silence, new_id).await
         }
@@ -198,8 +200,8 @@ async fn call_local_handler(
             stored_silences::list_region_silences(shared, params).await
         }
         AlertingCall::StoreMissedSilences(_) => {
-            let alerting = require_tenant_alerting(state, params.alerting_tenant)?;
-            stored_silences::apply_missed_silences(&alerting, body).await
+            let alerting = require_alerting_handle_for_tenant(state, params.alerting_tenant)?;
+            stored_silences::validate_and_store_missed_silences(&alerting, body).await
         }
     }
 }

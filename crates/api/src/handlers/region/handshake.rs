@@ -16,7 +16,7 @@ use crate::state::ApiState;
 
 /// Rejects frontend requests that would loop or cross tenants, and identifies this cluster in the
 /// responses to all other frontend requests.
-pub(crate) async fn frontend_handshake(
+pub(crate) async fn validate_frontend_and_identify_cluster(
     State(state): State<Arc<ApiState>>,
     request: Request,
     next: Next,

@@ -13,7 +13,7 @@ use query::{MissingRegions, REGION_LABEL};
 use serde_json::{Value, json};
 
 use super::sources::{self, RegionSource, buffer_response};
-use super::{frontend_for_region_request, partial_success_response};
+use super::{partial_success_response, select_frontend_for_region_request};
 use crate::error::ApiError;
 use crate::handlers::rules::{RuleFilter, unknown_page_token_error};
 use crate::params::Params;
@@ -35,19 +35,20 @@ struct RegionResponses {
 impl RegionResponses {
     /// Requests `/api/v1/{name}` from all selected regions. Returns `None` if the request is for
     /// this cluster only.
-    async fn fetch_from_regions(
+    async fn fetch_list_from_regions(
         state: &Arc<ApiState>,
         params: &Params,
         name: &str,
     ) -> Result<Option<Self>, ApiError> {
-        frontend_for_region_request(state, params)?;
+        select_frontend_for_region_request(state, params)?;
         let mut regions = sources::regions_for_request(state, params)?;
         regions.retain(|region| region.is_selected_by_params(params));
         if regions.is_empty() || params.parse_bool_flag("own")? {
             return Ok(None);
         }
 
-        let forwarded = params.pairs().iter().filter(|(name, _)| FORWARDED_PARAMS.contains(&name.as_str()));
+        let forwarded =
+            params.name_value_pairs().iter().filter(|(name, _)| FORWARDED_PARAMS.contains(&name.as_str()));
         let query: Vec<String> = forwarded
             .map(|(name, value)| format!("{}={}", query_escape(name), query_escape(value)))
             .collect();
@@ -62,10 +63,13 @@ impl RegionResponses {
                 match link {
                     Some(link) => link.get(tenant, path).await,
                     None => {
-                        let response =
-                            serve_local_list(state, params.with_only_params(&FORWARDED_PARAMS), name)
-                                .await
-                                .map_err(|error| Failure::internal(error.message))?;
+                        let response = serve_rules_or_targets_locally(
+                            state,
+                            params.with_only_params(&FORWARDED_PARAMS),
+                            name,
+                        )
+                        .await
+                        .map_err(|error| Failure::internal(error.message))?;
                         Ok(Some(buffer_response(response).await?.into_body()))
                     }
                 }
@@ -88,7 +92,7 @@ impl RegionResponses {
             }) {
                 Ok(mut response) => {
                     let warnings =
-                        array_field_mut(&mut response, "warnings").iter().filter_map(Value::as_str);
+                        json_array_field_mut(&mut response, "warnings").iter().filter_map(Value::as_str);
                     result.warnings.extend(warnings.map(|warning| format!("region {name}: {warning}")));
                     result.responses.extend(response.get_mut("data").map(|data| (region, data.take())));
                 }
@@ -102,10 +106,10 @@ impl RegionResponses {
 
     /// Concatenates the lists under `key` of all regions. Calls `add_region` for each item with the
     /// name of its region.
-    fn merge_lists(&mut self, key: &str, add_region: impl Fn(&mut Value, &str)) -> Vec<Value> {
+    fn concatenate_region_lists(&mut self, key: &str, add_region: impl Fn(&mut Value, &str)) -> Vec<Value> {
         let mut merged = Vec::new();
         for (region, data) in &mut self.responses {
-            for item in array_field_mut(data, key) {
+            for item in json_array_field_mut(data, key) {
                 // The items of a nested federation already have their region labels.
                 if !region.is_federation {
                     add_region(item, &region.name);
@@ -122,7 +126,11 @@ impl RegionResponses {
 }
 
 /// Serves the list endpoint `name` for this cluster only.
-async fn serve_local_list(state: &Arc<ApiState>, params: Params, name: &str) -> Result<Response, ApiError> {
+async fn serve_rules_or_targets_locally(
+    state: &Arc<ApiState>,
+    params: Params,
+    name: &str,
+) -> Result<Response, ApiError> {
     use crate::handlers::{rules, targets};
     let state = State(Arc::clone(state));
     match name {
@@ -139,7 +147,7 @@ pub(super) fn is_global_alert(item: &Value) -> bool {
 }
 
 /// Returns the array under `key` of a JSON object, or an empty slice if there is none.
-pub(super) fn array_field_mut<'v>(object: &'v mut Value, key: &str) -> &'v mut [Value] {
+pub(super) fn json_array_field_mut<'v>(object: &'v mut Value, key: &str) -> &'v mut [Value] {
     object.get_mut(key).and_then(Value::as_array_mut).map_or(&mut [], Vec::as_mut_slice)
 }
 
@@ -152,10 +160,10 @@ pub(super) fn add_region_label(item: &mut Value, key: &str, region: &str) {
 }
 
 pub(crate) async fn list_alerts(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let Some(mut regions) = RegionResponses::fetch_from_regions(&state, &params, "alerts").await? else {
+    let Some(mut regions) = RegionResponses::fetch_list_from_regions(&state, &params, "alerts").await? else {
         return Ok(crate::handlers::rules::list_local_alerts(State(state), params).await);
     };
-    let mut alerts = regions.merge_lists("alerts", |alert, region| {
+    let mut alerts = regions.concatenate_region_lists("alerts", |alert, region| {
         if !is_global_alert(alert) {
             add_region_label(alert, "labels", region);
         }
@@ -169,13 +177,16 @@ pub(crate) async fn list_alerts(State(state): SharedState, params: Params) -> Re
 }
 
 pub(crate) async fn list_targets(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let Some(mut regions) = RegionResponses::fetch_from_regions(&state, &params, "targets").await? else {
+    let Some(mut regions) = RegionResponses::fetch_list_from_regions(&state, &params, "targets").await?
+    else {
         return crate::handlers::targets::list_local_targets(State(state), params).await;
     };
-    let active =
-        regions.merge_lists("activeTargets", |target, region| add_region_label(target, "labels", region));
-    let dropped = regions
-        .merge_lists("droppedTargets", |target, region| add_region_label(target, "discoveredLabels", region));
+    let active = regions.concatenate_region_lists("activeTargets", |target, region| {
+        add_region_label(target, "labels", region)
+    });
+    let dropped = regions.concatenate_region_lists("droppedTargets", |target, region| {
+        add_region_label(target, "discoveredLabels", region)
+    });
     let mut counts = json!({});
     for (pool, count) in
         regions.responses.iter().filter_map(|(_, data)| data["droppedTargetCounts"].as_object()).flatten()
@@ -191,11 +202,11 @@ pub(crate) async fn list_scrape_pools(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let Some(mut regions) = RegionResponses::fetch_from_regions(&state, &params, "scrape_pools").await?
+    let Some(mut regions) = RegionResponses::fetch_list_from_regions(&state, &params, "scrape_pools").await?
     else {
         return crate::handlers::targets::list_local_scrape_pools(State(state), params).await;
     };
-    let mut pools = regions.merge_lists("scrapePools", |_, _| ());
+    let mut pools = regions.concatenate_region_lists("scrapePools", |_, _| ());
     pools.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
     pools.dedup();
     Ok(regions.into_response_with_data(&json!({"scrapePools": pools})))
@@ -207,9 +218,9 @@ fn add_region_to_rule_group(group: &mut Value, region: &str) {
     if let Some(Value::String(file)) = group.get_mut("file") {
         *file = format!("{region}:{file}");
     }
-    for rule in array_field_mut(group, "rules") {
+    for rule in json_array_field_mut(group, "rules") {
         add_region_label(rule, "labels", region);
-        array_field_mut(rule, "alerts")
+        json_array_field_mut(rule, "alerts")
             .iter_mut()
             .for_each(|alert| add_region_label(alert, "labels", region));
     }
@@ -217,7 +228,7 @@ fn add_region_to_rule_group(group: &mut Value, region: &str) {
 
 pub(crate) async fn list_rules(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let filter = RuleFilter::from_params(&state, &params)?;
-    let Some(mut regions) = RegionResponses::fetch_from_regions(&state, &params, "rules").await? else {
+    let Some(mut regions) = RegionResponses::fetch_list_from_regions(&state, &params, "rules").await? else {
         return crate::handlers::rules::list_local_rules(State(state), params).await;
     };
 
@@ -225,7 +236,7 @@ pub(crate) async fn list_rules(State(state): SharedState, params: Params) -> Res
     let token = |group: &Value| {
         query_escape(&format!("{};{}", text(&group["file"]), text(&group["name"]))).replace(['%', '+'], "_")
     };
-    let mut groups = regions.merge_lists("groups", add_region_to_rule_group);
+    let mut groups = regions.concatenate_region_lists("groups", add_region_to_rule_group);
     let next = params.get("group_next_token");
     if !next.is_empty() {
         groups.drain(

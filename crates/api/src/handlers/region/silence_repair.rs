@@ -39,7 +39,7 @@ impl PolledRegion {
     /// logged, because every list of silences reports the missing regions.
     async fn poll_silences(&mut self, state: &Arc<ApiState>, source: &RegionSource) -> bool {
         let call = AlertingCall::ListRegionSilences { known_version: Some(self.last.version.clone()) };
-        let request = source.call_alerting(state, None, call);
+        let request = source.send_alertmanager_call(state, None, call);
         let Ok(Ok(response)) = tokio::time::timeout(POLL_TIMEOUT, request).await else { return false };
         // A region that runs an earlier version responds with 404, whose body does not parse.
         let Ok(latest) = serde_json::from_slice::<RegionSilencesResponse>(response.body()) else {
@@ -74,14 +74,14 @@ async fn send_missed_silences(
     for (tenant, mut silences) in
         latest.versions_missed_by_region(&source.name, stored, default_tenant, state.clock.now_ms())
     {
-        // All unnamed clusters use the same default region name, so the scope of a silence may
-        // refer to another cluster. An unnamed cluster therefore gets only copies, and updates of
-        // silences that it already has.
+        // All clusters without a configured region name use the same default name, so a silence
+        // scoped to that name may be meant for another cluster. Such a cluster therefore gets only
+        // copies of other regions' silences, and updates of silences that it already has.
         if source.link.is_none() && state.settings.region.is_none() {
             let is_stored = |id: &str| {
-                stored.silences.iter().any(|silence| silence.id == id && !silence.is_copy_from_peer())
+                stored.silences.iter().any(|silence| silence.id == id && !silence.is_copy_from_peer_region())
             };
-            silences.retain(|silence| silence.is_copy_from_peer() || is_stored(&silence.id));
+            silences.retain(|silence| silence.is_copy_from_peer_region() || is_stored(&silence.id));
         }
         for batch in silences.chunks(SILENCES_PER_REQUEST) {
             let sent = send_silence_batch(state, source, tenant.as_deref(), batch).await;
@@ -122,7 +122,7 @@ async fn send_silence_batch(
 ) -> Result<(), String> {
     let tenant = tenant.map(TenantId::new).transpose()?;
     let call = AlertingCall::StoreMissedSilences(silences.to_vec());
-    let response = source.call_alerting(state, tenant.as_ref(), call).await;
+    let response = source.send_alertmanager_call(state, tenant.as_ref(), call).await;
     let response = response.map_err(|failure| failure.message)?;
     match response.status() {
         StatusCode::OK => Ok(()),
@@ -139,8 +139,9 @@ async fn send_silence_batch(
 pub(super) struct SilenceRepair(BTreeMap<String, PolledRegion>);
 
 impl SilenceRepair {
-    /// Sends each reachable region in `sources` the silences that it lacks, from the other regions
-    /// and from `latest`. Returns the regions that were updated.
+    /// Sends each reachable region in `sources` the silences that it lacks, taken from the other
+    /// regions and from the already collected silences in `latest`. Returns the regions that were
+    /// updated.
     pub(super) async fn repair_region_silences<'s>(
         &mut self,
         state: &Arc<ApiState>,

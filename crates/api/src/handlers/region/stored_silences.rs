@@ -6,10 +6,10 @@ use axum::extract::{Request, State};
 use axum::response::Response;
 use serde_json::json;
 
-use super::frontend_for_region_request;
+use super::select_frontend_for_region_request;
 use crate::error::alertmanager::RequestRejection;
 use crate::handlers::alertmanager::silences::validate_silence_id;
-use crate::handlers::alertmanager::{read_json_body, require_alerting, tenant_alerting};
+use crate::handlers::alertmanager::{alerting_handle_for_tenant, read_json_body, require_alerting_handle};
 use crate::http::body::json_response;
 use crate::params::Params;
 use crate::state::SharedState;
@@ -19,8 +19,8 @@ pub(crate) async fn list_region_silences(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, RequestRejection> {
-    frontend_for_region_request(&state, &params)?;
-    let response = match tenant_alerting(&state, &params) {
+    select_frontend_for_region_request(&state, &params)?;
+    let response = match alerting_handle_for_tenant(&state, &params) {
         Some(alerting) => {
             alerting.respond_to_silence_poll(&state.settings.default_tenant, params.get("version")).await?
         }
@@ -35,21 +35,21 @@ pub(crate) async fn store_missed_silences(
     request: Request,
 ) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
-    frontend_for_region_request(&state, &Params::from_url(&parts.uri)?)?;
-    let alerting = require_alerting(&state, &parts)?;
+    select_frontend_for_region_request(&state, &Params::from_url(&parts.uri)?)?;
+    let alerting = require_alerting_handle(&state, &parts)?;
 
     let body = read_json_body(&state, Request::from_parts(parts, body)).await?;
-    apply_missed_silences(&alerting, &body).await
+    validate_and_store_missed_silences(&alerting, &body).await
 }
 
 /// Validates and stores the silence versions in the JSON list `body`.
-pub(super) async fn apply_missed_silences(
+pub(super) async fn validate_and_store_missed_silences(
     alerting: &Alerting,
     body: &[u8],
 ) -> Result<Response, RequestRejection> {
     let silences: Vec<Silence> =
         serde_json::from_slice(body).map_err(|error| RequestRejection::bad_request(error.to_string()))?;
     silences.iter().try_for_each(|silence| validate_silence_id(&silence.id))?;
-    alerting.repair_silences(silences).await?;
+    alerting.store_newer_silences(silences).await?;
     Ok(json_response("{}".into()))
 }

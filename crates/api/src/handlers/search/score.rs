@@ -40,11 +40,11 @@ impl Search {
         }
         let text: Vec<char> =
             if self.case_sensitive { text.chars().collect() } else { text.to_lowercase().chars().collect() };
-        let scores = self.terms.iter().filter_map(|term| self.score_term(term, &text));
+        let scores = self.terms.iter().filter_map(|term| self.score_search_term(term, &text));
         scores.reduce(f64::max)
     }
 
-    fn score_term(&self, term: &[char], text: &[char]) -> Option<f64> {
+    fn score_search_term(&self, term: &[char], text: &[char]) -> Option<f64> {
         match self.algorithm {
             Algorithm::Subsequence => {
                 if text.starts_with(term) {

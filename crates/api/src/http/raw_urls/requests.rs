@@ -112,7 +112,7 @@ impl RequestScanner {
                 }
                 _ => {
                     index += 1;
-                    self.scan_line_byte(bytes[from]);
+                    self.scan_http_line_byte(bytes[from]);
                 }
             }
 
@@ -165,7 +165,7 @@ impl RequestScanner {
 
     /// Consumes one byte of a line-based part of an HTTP request, such as a header, and advances to
     /// the next part at the end of the line.
-    fn scan_line_byte(&mut self, byte: u8) {
+    fn scan_http_line_byte(&mut self, byte: u8) {
         let is_end = byte == if self.part == Part::Method { b' ' } else { b'\n' };
         if !is_end {
             // Empty lines may precede a request.
@@ -250,12 +250,12 @@ mod tests {
 
     use super::*;
 
-    fn escape_or_copy(scanner: &mut RequestScanner, bytes: &[u8]) -> Vec<u8> {
+    fn escape_urls_or_copy_input(scanner: &mut RequestScanner, bytes: &[u8]) -> Vec<u8> {
         scanner.escape_urls(bytes).unwrap_or_else(|| bytes.to_vec())
     }
 
     fn assert_escaped(input: &str, expected: &str) {
-        let actual = escape_or_copy(&mut RequestScanner::default(), input.as_bytes());
+        let actual = escape_urls_or_copy_input(&mut RequestScanner::default(), input.as_bytes());
         assert_eq!(String::from_utf8_lossy(&actual), expected);
     }
 
@@ -295,7 +295,7 @@ mod tests {
             assert_escaped(text, text);
         }
         let mut http2 = RequestScanner::default();
-        escape_or_copy(&mut http2, b"PRI * HTTP/2.0\r\n");
+        escape_urls_or_copy_input(&mut http2, b"PRI * HTTP/2.0\r\n");
         assert!(http2.is_http2());
     }
 
@@ -337,7 +337,7 @@ mod tests {
             let mut rest = input.as_slice();
             for cut in cuts.into_iter().chain([usize::MAX]) {
                 let (now, later) = rest.split_at(cut.min(rest.len()));
-                actual.extend(escape_or_copy(&mut parser, now));
+                actual.extend(escape_urls_or_copy_input(&mut parser, now));
                 rest = later;
             }
             prop_assert_eq!(String::from_utf8_lossy(&actual), String::from_utf8_lossy(&expected));

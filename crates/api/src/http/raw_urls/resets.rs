@@ -33,7 +33,7 @@ impl ResetScanner {
         let mut lookahead = *self;
         let mut slice_start = 0;
         for slice in slices {
-            match lookahead.scan_frames(slice, true) {
+            match lookahead.scan_http2_frames(slice, true) {
                 Some(offset) => return Some(slice_start + offset),
                 None => slice_start += slice.len(),
             }
@@ -46,14 +46,14 @@ impl ResetScanner {
     pub(super) fn advance_over_written_bytes(&mut self, slices: &[IoSlice<'_>], mut count: usize) {
         for slice in slices {
             let slice_count = count.min(slice.len());
-            self.scan_frames(&slice[..slice_count], false);
+            self.scan_http2_frames(&slice[..slice_count], false);
             count -= slice_count;
         }
     }
 
     /// Advances over the HTTP/2 frames in `bytes`. With `stop_at_error`, stops at the
     /// `PROTOCOL_ERROR` code of a stream reset and returns its offset.
-    fn scan_frames(&mut self, bytes: &[u8], stop_at_error: bool) -> Option<usize> {
+    fn scan_http2_frames(&mut self, bytes: &[u8], stop_at_error: bool) -> Option<usize> {
         let mut index = 0;
         while index < bytes.len() {
             if self.header_len < FRAME_HEADER_BYTES {

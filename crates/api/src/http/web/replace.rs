@@ -27,7 +27,7 @@ struct ReportTargets {
 
 impl ReloadReporter {
     /// Sets the gauge and the banner list to which reloads are reported.
-    fn set_report_targets(
+    fn set_reload_gauge_and_banners(
         &self,
         successful: Gauge,
         notifications: Arc<Notifications>,
@@ -41,20 +41,20 @@ impl ReloadReporter {
     fn report_reload_outcome(&self, successful: bool) {
         let Some(targets) = self.0.get() else { return };
         targets.successful.set(successful.into());
-        targets.notifications.set_active(RELOAD_FAILED, !successful, targets.clock.now_ms());
+        targets.notifications.set_banner_active(RELOAD_FAILED, !successful, targets.clock.now_ms());
     }
 }
 
 impl Web {
     /// Sets the gauge and the banner list to which reloads are reported. Only the first call
     /// changes them.
-    pub(crate) fn report_reloads_to(
+    pub(crate) fn set_reload_gauge_and_banners(
         &self,
         successful: Gauge,
         notifications: Arc<Notifications>,
         clock: Arc<dyn Clock>,
     ) {
-        self.reload_reporter.set_report_targets(successful, notifications, clock);
+        self.reload_reporter.set_reload_gauge_and_banners(successful, notifications, clock);
     }
 }
 

@@ -58,7 +58,7 @@ pub(super) fn parse_range_expression(text: &str) -> Result<Expr, String> {
 
 /// Reads the expressions of a rule file or dashboard. `overrides` are the values of dashboard
 /// variables from the command line.
-pub(super) fn read_expressions(
+pub(super) fn read_rule_or_dashboard_expressions(
     file: &Path,
     overrides: &[(String, String)],
     grid: EvalGrid,

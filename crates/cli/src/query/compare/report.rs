@@ -54,7 +54,7 @@ impl Report {
         Self { json, totals: BTreeMap::new(), unmatched_label_names: BTreeMap::new() }
     }
 
-    pub(super) fn record_outcome(
+    pub(super) fn record_comparison_outcome(
         &mut self,
         subject: ComparisonKind,
         origin: &str,
@@ -110,7 +110,7 @@ impl Report {
 
     /// Prints the total of each comparison outcome. Returns an error unless the totals show that
     /// the servers agree.
-    pub(super) fn print_totals_and_check(self) -> Result<(), String> {
+    pub(super) fn print_totals_and_require_agreement(self) -> Result<(), String> {
         let total = |subject, name| self.totals.get(&(subject, name)).copied().unwrap_or(0);
         for (subject, title) in
             [(ComparisonKind::Expression, "expressions"), (ComparisonKind::History, "history of metrics")]

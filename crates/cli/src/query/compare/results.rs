@@ -67,7 +67,7 @@ impl Tolerance {
     }
 
     /// Whether `value` is within the tolerance of one of the `others`, or lies between two of them.
-    fn is_close_or_between(self, value: f64, others: &[f64]) -> bool {
+    fn is_near_or_between_values(self, value: f64, others: &[f64]) -> bool {
         let finite = || others.iter().filter(|other| other.is_finite());
         others.iter().any(|other| self.is_within_tolerance(value, *other))
             || finite().any(|other| *other < value) && finite().any(|other| *other > value)
@@ -77,7 +77,8 @@ impl Tolerance {
 #[derive(Debug)]
 enum Point {
     Float(f64),
-    /// The count, the sum and the buckets of a native histogram, by name.
+    /// The count, the sum and the bucket counts of a native histogram, keyed by `count`, `sum` or a
+    /// name for the bucket.
     Histogram(BTreeMap<String, f64>),
 }
 
@@ -111,7 +112,7 @@ impl Point {
 
     /// Returns the value of the component `name` of the point, which is 0 for an absent bucket.
     /// Returns `None` if `name` is a histogram component and the point is a float, or vice versa.
-    fn component_value(&self, name: &str) -> Option<f64> {
+    fn float_or_histogram_field(&self, name: &str) -> Option<f64> {
         match self {
             Self::Float(value) => name.is_empty().then_some(*value),
             Self::Histogram(parts) => (!name.is_empty()).then(|| parts.get(name).copied().unwrap_or(0.0)),
@@ -133,7 +134,7 @@ struct Series {
 }
 
 impl Series {
-    fn points_near(&self, time: i64) -> impl Iterator<Item = &Point> {
+    fn points_within_time_tolerance(&self, time: i64) -> impl Iterator<Item = &Point> {
         self.points.get(&time).into_iter().chain(self.nearby.get(&time).into_iter().flatten())
     }
 }
@@ -190,7 +191,7 @@ impl RangeResults {
 
     /// Adds the results of the same query, evaluated slightly earlier or later, as nearby points
     /// for the time tolerance.
-    pub(super) fn add_nearby_points(&mut self, other: Self) {
+    pub(super) fn add_time_shifted_points(&mut self, other: Self) {
         for (compared, group) in other.0 {
             let existing = self.0.entry(compared).or_default();
             for (all_labels, series) in group {
@@ -275,7 +276,7 @@ fn describe_point_differences(old: &Series, new: &Series, tolerance: Tolerance) 
             .points
             .keys()
             .copied()
-            .filter(|time| missing_in.points_near(*time).next().is_none())
+            .filter(|time| missing_in.points_within_time_tolerance(*time).next().is_none())
             .collect();
         if let (Some(first), Some(last)) = (missing.first(), missing.last()) {
             let first = format_rfc3339(*first);
@@ -294,9 +295,13 @@ fn describe_point_differences(old: &Series, new: &Series, tolerance: Tolerance) 
         let Some(b) = new.points.get(&time) else { continue };
         compared += 1;
         let agrees_with = |point: &Point, other: &Series, part: &str| {
-            let others: Vec<f64> =
-                other.points_near(time).filter_map(|point| point.component_value(part)).collect();
-            point.component_value(part).is_some_and(|value| tolerance.is_close_or_between(value, &others))
+            let others: Vec<f64> = other
+                .points_within_time_tolerance(time)
+                .filter_map(|point| point.float_or_histogram_field(part))
+                .collect();
+            point
+                .float_or_histogram_field(part)
+                .is_some_and(|value| tolerance.is_near_or_between_values(value, &others))
         };
         let mut parts = a.component_names().into_iter().chain(b.component_names());
         unequal.extend(
@@ -307,7 +312,7 @@ fn describe_point_differences(old: &Series, new: &Series, tolerance: Tolerance) 
     }
 
     if let Some((time, part, a, b)) = unequal.first() {
-        let values = match (a.component_value(part), b.component_value(part)) {
+        let values = match (a.float_or_histogram_field(part), b.float_or_histogram_field(part)) {
             (Some(a), Some(b)) => format!("{part} old {}, new {}", format_float(a), format_float(b)),
             _ => "a float on one server, a histogram on the other".to_owned(),
         };
@@ -374,8 +379,8 @@ mod tests {
     fn time_tolerance_accepts_shifts_but_not_gaps_or_different_values() {
         let old = build_range_results(&[("a", "10 20 30 40 50")]);
         let mut new = build_range_results(&[("b", "_ 15 60 _ _")]);
-        new.add_nearby_points(build_range_results(&[("b", "_ 5 50 _ _")]));
-        new.add_nearby_points(build_range_results(&[("b", "15 25 70 _ _")]));
+        new.add_time_shifted_points(build_range_results(&[("b", "_ 5 50 _ _")]));
+        new.add_time_shifted_points(build_range_results(&[("b", "15 25 70 _ _")]));
         assert_eq!(
             describe_differences(&old, &new),
             [

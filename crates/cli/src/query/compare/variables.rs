@@ -107,7 +107,8 @@ impl Variables {
             return Ok(expr);
         }
 
-        // Parse again, because a selector may have lost its last matcher.
+        // Parse the expression again, because removing the matchers of unset variables may have
+        // left a selector without any matcher.
         let text = expr.to_string();
         parse_range_expression(&text)
             .ok()
@@ -236,7 +237,7 @@ mod tests {
 
     use super::*;
 
-    fn resolve_with_test_dashboard(text: &str) -> Result<String, String> {
+    fn substitute_test_dashboard_variables(text: &str) -> Result<String, String> {
         let dashboard = json!({"templating": {"list": [
             {"name": "job", "type": "query", "current": {"value": "node"}},
             {"name": "host", "type": "query", "multi": true, "current": {"value": ["a.b", "c"]}},
@@ -273,7 +274,7 @@ mod tests {
                 r#"label_replace(x, "a", "$1$n", "b", "(?P<n>.*)")"#,
             ),
         ] {
-            assert_eq!(resolve_with_test_dashboard(text).as_deref(), Ok(expected));
+            assert_eq!(substitute_test_dashboard_variables(text).as_deref(), Ok(expected));
         }
     }
 
@@ -290,7 +291,7 @@ mod tests {
             ("$loop", "refers to itself"),
             ("x[5m]", "range vector"),
         ] {
-            let reason = resolve_with_test_dashboard(text).unwrap_err();
+            let reason = substitute_test_dashboard_variables(text).unwrap_err();
             assert!(reason.contains(expected), "{text}: {reason}");
         }
     }

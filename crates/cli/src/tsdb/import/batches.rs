@@ -23,7 +23,7 @@ pub(super) struct BatchPipeline<'a> {
     batch_bytes: usize,
 }
 
-/// The batch being built and the requests in flight for one window.
+/// The batch of series being built and the requests in flight for one time window of the import.
 struct WindowRequests<'a, T, R, D> {
     pipeline: &'a BatchPipeline<'a>,
     request: R,
@@ -42,7 +42,7 @@ impl<'a> BatchPipeline<'a> {
     /// Runs `request` for each batch of series in `range` and passes its result to `on_result`.
     /// When all requests have finished, returns the number of samples that were left out because of
     /// the `retention`.
-    pub(super) fn send_window_in_batches<
+    pub(super) fn send_time_window_in_batches<
         T: Send + 'static,
         F: Future<Output = Result<T, String>> + Send + 'static,
     >(
@@ -65,14 +65,14 @@ impl<'a> BatchPipeline<'a> {
         };
 
         let mut expired = 0;
-        source.read_window(range, &mut |mut data, work| {
+        source.read_series_in_time_window(range, &mut |mut data, work| {
             progress.record_progress(work, data.timestamps.len());
             expired += retention.remove_expired_samples(&mut data);
             if data.timestamps.is_empty() { Ok(()) } else { requests.add_series_to_batch(range, data) }
         })?;
 
         requests.send_batch()?;
-        requests.wait_for_requests(0)?;
+        requests.wait_until_in_flight_at_most(0)?;
         Ok(expired)
     }
 }
@@ -92,15 +92,15 @@ where
             let middle = data.timestamps[count / 2 - 1];
             self.add_series_to_batch(
                 TimeRange { until: middle, ..range },
-                import::select_samples(&data, 0..count / 2),
+                import::copy_samples_at_positions(&data, 0..count / 2),
             )?;
             // Wait for the first half of the samples to be sent, so that the second half cannot
             // arrive before it.
             self.send_batch()?;
-            self.wait_for_requests(0)?;
+            self.wait_until_in_flight_at_most(0)?;
             return self.add_series_to_batch(
                 TimeRange { after: middle, ..range },
-                import::select_samples(&data, count / 2..count),
+                import::copy_samples_at_positions(&data, count / 2..count),
             );
         }
 
@@ -119,7 +119,7 @@ where
 
     fn send_batch(&mut self) -> Result<(), String> {
         if !self.batch.is_empty() {
-            self.wait_for_requests(self.pipeline.concurrency - 1)?;
+            self.wait_until_in_flight_at_most(self.pipeline.concurrency - 1)?;
             self.bytes = 0;
             self.in_flight
                 .spawn_on((self.request)(std::mem::take(&mut self.batch)), self.pipeline.runtime.handle());
@@ -128,7 +128,7 @@ where
     }
 
     /// Waits until at most `max_in_flight` requests are in flight.
-    fn wait_for_requests(&mut self, max_in_flight: usize) -> Result<(), String> {
+    fn wait_until_in_flight_at_most(&mut self, max_in_flight: usize) -> Result<(), String> {
         while self.in_flight.len() > max_in_flight {
             if let Some(joined) = self.pipeline.runtime.block_on(self.in_flight.join_next()) {
                 (self.on_result)(joined.map_err(|error| format!("internal error: {error}"))??);

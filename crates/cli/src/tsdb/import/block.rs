@@ -32,7 +32,7 @@ pub(super) struct OpenBlock {
 
 /// Returns the part of `range` that `chunk` covers, if any.
 pub(super) fn chunk_overlap(chunk: &ChunkMeta, range: TimeRange) -> Option<TimeRange> {
-    intersect_ranges(TimeRange::closed(chunk.min_time, chunk.max_time), range)
+    intersect_ranges(TimeRange::from_inclusive_bounds(chunk.min_time, chunk.max_time), range)
 }
 
 impl OpenBlock {
@@ -131,7 +131,7 @@ impl OpenBlock {
 
     /// Reads the samples of series `id` in `range`, except those deleted by tombstones, and adds
     /// them to `replicas`.
-    pub(super) fn read_series_into(
+    pub(super) fn read_series_samples_into_replicas(
         &mut self,
         id: u64,
         range: TimeRange,
@@ -154,7 +154,7 @@ impl OpenBlock {
             replicas.chunks += 1;
         }
 
-        replicas.has_scraper_blocks |= !LabelPolicy::has_receiver_replicas(&self.block.meta);
+        replicas.has_scraper_blocks |= !LabelPolicy::has_thanos_receive_replica_label(&self.block.meta);
         replicas.add_replica_samples((series.replica, self.block.replica.clone()), data);
         Ok(())
     }

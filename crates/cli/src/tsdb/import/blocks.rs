@@ -25,8 +25,8 @@ use super::target_replicas::TargetReplicaCheck;
 
 /// The total size of the symbol caches of all blocks that are read together.
 pub(super) const SYMBOL_CACHE_BYTES: usize = 32 << 20;
-/// How far beyond a time window the window's blocks are read, in milliseconds, for a series that
-/// has too few samples in the window to merge its replicas.
+/// How far beyond an import time window its TSDB blocks are read, in milliseconds, for a series
+/// that has too few samples in the window to merge its replicas.
 const CONTEXT_MS: i64 = 25 * super::HOUR_MS;
 
 pub(super) struct BlockSource {
@@ -65,11 +65,11 @@ impl BlockSource {
         }
     }
 
-    /// Returns a plan with one window per block, for the progress of a pass that reads block by
-    /// block.
+    /// Returns an import plan with one time window per TSDB block, used to report progress while
+    /// reading block by block.
     fn per_block_progress_plan(&self) -> Plan {
         let step = |BlockState { block, .. }: &BlockState| Window {
-            range: TimeRange::closed(block.meta.min_time, block.meta.max_time),
+            range: TimeRange::from_inclusive_bounds(block.meta.min_time, block.meta.max_time),
             work: 1,
         };
         Plan { windows: self.blocks.iter().map(step).collect() }
@@ -77,14 +77,14 @@ impl BlockSource {
 }
 
 impl Source for BlockSource {
-    fn checkpoint_identity(&self) -> String {
+    fn source_id_for_progress_file(&self) -> String {
         let describe = |BlockState { block, .. }: &BlockState| {
             format!("{} {:?} {:?};", block.meta.ulid, block.external, block.replica)
         };
         self.blocks.iter().map(describe).collect()
     }
 
-    fn plan_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
+    fn plan_import_time_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
         let selection = &self.selection;
         let candidates = CollisionCandidates::new(self.blocks.iter().map(|state| &state.block), selection)?;
         let mut plan_builder = PlanBuilder::default();
@@ -96,7 +96,7 @@ impl Source for BlockSource {
         for (BlockState { block, range: selected, has_replicas, .. }, step) in
             self.blocks.iter_mut().zip(&steps.windows)
         {
-            progress.begin_window(step);
+            progress.begin_import_time_window(step);
             let block = &*block;
             let mut has_candidates = false;
             let mut open = OpenBlock::new(block)?;
@@ -110,11 +110,11 @@ impl Source for BlockSource {
                     ));
                 }
                 *has_replicas |= !series.replica.is_empty();
-                has_candidates = has_candidates || candidates.may_collide(block, series, selection);
+                has_candidates = has_candidates || candidates.may_collide_after_relabeling(block, series, selection);
 
                 for range in entry.chunks.iter().filter_map(|chunk| chunk_overlap(chunk, selection.range)) {
-                    plan_builder.add_range(range)?;
-                    retention.record_series_range(&series.labels, range);
+                    plan_builder.add_sample_time_range(range)?;
+                    retention.check_series_against_retention(&series.labels, range);
                     *selected = Some(selected.map_or(range, |so_far| enclosing_range(so_far, range)));
                 }
                 Ok(())
@@ -122,13 +122,13 @@ impl Source for BlockSource {
             scanned_blocks.extend(selected.map(|range| ScannedBlock { block, range, has_candidates }));
             progress.record_progress(1, 0);
         }
-        progress.finish_pass();
+        progress.finish_progress_report();
 
         collisions::check_label_collisions(&scanned_blocks, &candidates, selection)?;
-        plan_builder.build_plan()
+        plan_builder.build_import_plan()
     }
 
-    fn check_samples(&mut self, purpose: Purpose) -> Result<(), String> {
+    fn check_samples_are_decodable(&mut self, purpose: Purpose) -> Result<(), String> {
         let steps = self.per_block_progress_plan();
         let mut progress = Progress::new("checking samples", &steps);
         let mut steps = steps.windows.iter();
@@ -136,20 +136,24 @@ impl Source for BlockSource {
         for group in self.blocks.chunk_by(|a, b| a.block.external == b.block.external) {
             let has_replicas = group.iter().any(|state| state.has_replicas);
             for (state, step) in group.iter().zip(&mut steps) {
-                progress.begin_window(step);
+                progress.begin_import_time_window(step);
                 if state.range.is_some() && (has_replicas || purpose == Purpose::Write) {
                     let isolated_samples = has_replicas.then_some(&mut self.isolated_samples);
                     check_block_chunks(&state.block, &self.selection, isolated_samples, &mut progress)?;
                 }
             }
         }
-        progress.finish_pass();
+        progress.finish_progress_report();
 
         self.isolated_samples.sort_and_deduplicate();
         Ok(())
     }
 
-    fn read_window(&mut self, range: TimeRange, emit: &mut EmitSeries<'_>) -> Result<(), String> {
+    fn read_series_in_time_window(
+        &mut self,
+        range: TimeRange,
+        emit: &mut EmitSeries<'_>,
+    ) -> Result<(), String> {
         for group in self.blocks.chunk_by_mut(|a, b| a.block.external == b.block.external) {
             let margin = if group.iter().any(|state| state.has_replicas) { CONTEXT_MS } else { 0 };
             let context = TimeRange {
@@ -169,7 +173,7 @@ impl Source for BlockSource {
 
             let cache_bytes = SYMBOL_CACHE_BYTES / blocks.len().max(1);
             blocks.iter_mut().for_each(|open| open.reset_caches(cache_bytes));
-            read_block_group(
+            read_blocks_with_same_external_labels(
                 &mut blocks,
                 range,
                 context,
@@ -183,7 +187,7 @@ impl Source for BlockSource {
         Ok(())
     }
 
-    fn take_merge_report(&mut self) -> MergeReport {
+    fn take_sample_merge_report(&mut self) -> MergeReport {
         std::mem::take(&mut self.report)
     }
 }
@@ -203,8 +207,8 @@ fn check_block_chunks(
     let mut position = 0;
     while let Some(series) = open.next_selected_series(&mut position, selection.range, selection)? {
         let mut finder = IsolatedSampleFinder::default();
-        // Blocks of Thanos Receive need no check, because the user already had to state what their
-        // `replica` label means.
+        // Blocks of Thanos Receive skip the replica label check, because the user already had to
+        // state what their `replica` label means.
         let mut needs_check = !block.is_from_receive;
         open.visit_chunks(&series, selection.range, |chunk| {
             progress.record_progress(0, chunk.timestamps.len());
@@ -212,7 +216,7 @@ fn check_block_chunks(
                 finder.add_chunk(chunk);
             }
             if std::mem::take(&mut needs_check) {
-                target_replicas.check_replica_label(&series, chunk)?;
+                target_replicas.reject_non_ha_replica_label(&series, chunk)?;
             }
             Ok(())
         })?;
@@ -227,7 +231,7 @@ fn check_block_chunks(
 /// Emits the samples in `range` from blocks that have the same external labels. To merge the
 /// replicas of a sparse series, also uses its samples in the wider range `context` and its
 /// `isolated_samples`.
-fn read_block_group(
+fn read_blocks_with_same_external_labels(
     blocks: &mut [&mut OpenBlock],
     range: TimeRange,
     context: TimeRange,
@@ -250,7 +254,7 @@ fn read_block_group(
         for entries in smallest.entries.chunk_by(|a, b| a.key == b.key) {
             let mut replicas = read_series_replicas(blocks, entries, range, selection)?;
             let SeriesReplicas { chunks, conflicts, .. } = replicas;
-            if context != range && replicas.is_sparse() {
+            if context != range && replicas.has_at_most_one_sample_per_replica() {
                 replicas = read_series_replicas(blocks, entries, context, selection)?;
                 replicas.conflicts = conflicts;
                 replicas.add_neighbouring_samples(isolated_samples, range);
@@ -273,7 +277,12 @@ fn read_series_replicas(
 ) -> Result<SeriesReplicas, String> {
     let mut replicas = SeriesReplicas::default();
     for entry in entries {
-        blocks[entry.block as usize].read_series_into(entry.id.into(), range, selection, &mut replicas)?;
+        blocks[entry.block as usize].read_series_samples_into_replicas(
+            entry.id.into(),
+            range,
+            selection,
+            &mut replicas,
+        )?;
     }
     Ok(replicas)
 }

@@ -120,7 +120,9 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
         if mark.is_none() {
             newest_block_end = newest_block_end.max(Some(block.meta.max_time));
         }
-        if intersect_ranges(range, TimeRange::closed(block.meta.min_time, block.meta.max_time)).is_some() {
+        if intersect_ranges(range, TimeRange::from_inclusive_bounds(block.meta.min_time, block.meta.max_time))
+            .is_some()
+        {
             match mark {
                 Some(mark) => marked_for_deletion.push((block, mark)),
                 None if block.meta.resolution == 0 => catalog.blocks.push(block),
@@ -188,8 +190,8 @@ fn read_block_meta(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
 
     Ok(Block {
         dir: dir.to_owned(),
-        external: labels.filter_by_name(|name| policy.is_added_to_series(name)),
-        replica: labels.filter_by_name(|name| policy.is_block_replica_label(name)),
+        external: labels.filter_labels_by_name(|name| policy.is_external_label_imported(name)),
+        replica: labels.filter_labels_by_name(|name| policy.is_block_replica_label(name)),
         series_replica_labels: policy.series_replica_labels(&meta),
         is_replica_ambiguous: policy.is_replica_label_ambiguous(&meta),
         is_from_receive: policy.is_from_thanos_receive(&meta),

@@ -59,7 +59,7 @@ impl Endpoint {
 
     /// Returns a string that identifies the `--header` values, and with them the tenant, in the ID
     /// of the progress file.
-    pub(super) fn checkpoint_identity(&self) -> String {
+    pub(super) fn progress_file_identity(&self) -> String {
         format!("{:?}", self.headers)
     }
 
@@ -168,7 +168,8 @@ pub(super) struct Limits {
 #[derive(Debug)]
 pub(super) struct StoreResult {
     pub(super) written: u64,
-    /// The number of samples that were already stored, or are covered by another sender.
+    /// The number of samples that were already stored, or for which another scraper has stored a
+    /// sample within one scrape interval.
     pub(super) skipped: u64,
     /// For each rejection reason: the reason, the number of samples and an example.
     pub(super) rejected: Vec<(String, u64, String)>,
@@ -277,7 +278,10 @@ impl Client {
         self.post_series("checksums", series, |data| parse_array_of_length(data, series.len(), digest)).await
     }
 
-    pub(super) async fn compare_series(&self, series: &[Series]) -> Result<Vec<Comparison>, String> {
+    pub(super) async fn compare_with_stored_series(
+        &self,
+        series: &[Series],
+    ) -> Result<Vec<Comparison>, String> {
         let comparison = |item: &Value| {
             Some(Comparison {
                 identical: item["identical"].as_u64()?,

@@ -46,7 +46,12 @@ impl CollisionCandidates {
         })
     }
 
-    pub(super) fn may_collide(&self, block: &Block, series: &Relabeled, selection: &Selection) -> bool {
+    pub(super) fn may_collide_after_relabeling(
+        &self,
+        block: &Block,
+        series: &Relabeled,
+        selection: &Selection,
+    ) -> bool {
         self.merged_externals.contains(&block.external)
             || series.original.iter().any(|(name, value)| {
                 self.added_names.contains(name) || selection.is_label_removed(name, value)
@@ -82,13 +87,13 @@ pub(super) fn check_label_collisions(
     let plan = Plan { windows: ranges.into_iter().map(|range| Window { range, work: 1 }).collect() };
     let mut progress = Progress::new("checking labels", &plan);
     for window in &plan.windows {
-        progress.begin_window(window);
+        progress.begin_import_time_window(window);
         let overlapping = blocks.iter().filter(|block| intersect_ranges(block.range, window.range).is_some());
         let blocks = overlapping.map(|surveyed| surveyed.block).collect();
         CollisionCheck { blocks, range: window.range, selection }
-            .check_for_collisions(candidates, &mut progress)?;
+            .check_range_for_label_collisions(candidates, &mut progress)?;
     }
-    progress.finish_pass();
+    progress.finish_progress_report();
     Ok(())
 }
 
@@ -99,7 +104,7 @@ struct CollisionCheck<'a> {
 }
 
 impl CollisionCheck<'_> {
-    fn check_for_collisions(
+    fn check_range_for_label_collisions(
         &self,
         candidates: &CollisionCandidates,
         progress: &mut Progress,
@@ -112,7 +117,7 @@ impl CollisionCheck<'_> {
         loop {
             let mut smallest = SmallestEntries::new(from, MAX_ENTRIES);
             self.scan_blocks(&mut open, progress, |entry, block, series| {
-                if candidates.may_collide(block, series, self.selection) {
+                if candidates.may_collide_after_relabeling(block, series, self.selection) {
                     smallest.push(entry);
                 }
             })?;
@@ -122,7 +127,7 @@ impl CollisionCheck<'_> {
             let mut others = Vec::new();
             self.scan_blocks(&mut open, progress, |entry, block, series| {
                 if entries.binary_search_by_key(&entry.key, |candidate| candidate.key).is_ok()
-                    && !candidates.may_collide(block, series, self.selection)
+                    && !candidates.may_collide_after_relabeling(block, series, self.selection)
                 {
                     others.push(entry);
                 }

@@ -29,7 +29,7 @@ impl DistinctCount {
         }
     }
 
-    fn estimated_count(&self) -> usize {
+    fn estimated_distinct_count(&self) -> usize {
         self.hashes.len() << self.level
     }
 }
@@ -43,30 +43,34 @@ pub(super) fn run_dry_run(source: &mut dyn Source, plan: &Plan) -> Result<(), St
     let mut common_labels: Option<Labels> = None;
 
     for window in &plan.windows {
-        progress.begin_window(window);
-        source.read_window(window.range, &mut |data, work| {
+        progress.begin_import_time_window(window);
+        source.read_series_in_time_window(window.range, &mut |data, work| {
             progress.record_progress(work, data.timestamps.len());
             let Some((first, last)) = data.timestamps.first().zip(data.timestamps.last()) else {
                 return Ok(());
             };
-            let series_range = TimeRange::closed(*first, *last);
+            let series_range = TimeRange::from_inclusive_bounds(*first, *last);
             range = Some(range.map_or(series_range, |so_far| enclosing_range(so_far, series_range)));
 
             series.add_hash(data.labels.hash128() as u64, MAX_HASHES);
             (samples, histograms) = (samples + data.timestamps.len(), histograms + data.histograms.len());
             let shared = common_labels.get_or_insert_with(|| data.labels.clone());
-            *shared = shared.filter_by_name(|name| shared.get(name) == data.labels.get(name));
+            *shared = shared.filter_labels_by_name(|name| shared.get(name) == data.labels.get(name));
             Ok(())
         })?;
     }
-    progress.finish_pass();
+    progress.finish_progress_report();
 
     let (range, common_labels) = range.zip(common_labels).ok_or(super::source::NOTHING_SELECTED)?;
-    println!("series:        {}{}", if series.level > 0 { "about " } else { "" }, series.estimated_count());
+    println!(
+        "series:        {}{}",
+        if series.level > 0 { "about " } else { "" },
+        series.estimated_distinct_count()
+    );
     println!("samples:       {samples}, of which {histograms} are native histograms");
     println!("time range:    {} to {}", format_rfc3339(range.after + 1), format_rfc3339(range.until));
     println!("common labels: {}", format_series(&common_labels));
-    for omission in source.take_merge_report().into_omission_messages() {
+    for omission in source.take_sample_merge_report().into_omission_messages() {
         eprintln!("warning: {omission}");
     }
     Ok(())
@@ -87,7 +91,7 @@ mod tests {
                 );
             }
             assert!(distinct.hashes.len() <= 2_000);
-            distinct.estimated_count()
+            distinct.estimated_distinct_count()
         };
         assert_eq!(count(2_000), 2_000);
         assert!((18_000..22_000).contains(&count(20_000)));

@@ -48,8 +48,8 @@ impl IsolatedSampleFinder {
         for (position, &timestamp) in chunk.timestamps.iter().enumerate() {
             match self.previous.replace(timestamp) {
                 Some(previous) if previous.abs_diff(timestamp) <= MIN_DISTANCE_MS => {
-                    // The previous sample stays isolated if it only recurs with the same timestamp,
-                    // as in a duplicated chunk.
+                    // The previous sample still counts as isolated (far from its neighbours in
+                    // time) if this one merely repeats its timestamp, as in a duplicated chunk.
                     self.found.pop_if(|(last, _)| *last == previous && previous != timestamp);
                 }
                 _ if is_stale_at(chunk, position) => self.found.push((timestamp, model::stale_nan())),
@@ -81,7 +81,7 @@ impl IsolatedSamples {
     }
 
     /// Sorts and deduplicates the samples. Must be called before
-    /// [`IsolatedSamples::neighbours_of_range`].
+    /// [`IsolatedSamples::nearest_samples_outside_range`].
     pub(super) fn sort_and_deduplicate(&mut self) {
         self.samples.sort_unstable();
         self.samples.dedup_by_key(|sample| (sample.series_hash, sample.replica, sample.timestamp));
@@ -89,7 +89,7 @@ impl IsolatedSamples {
 
     /// Returns, for each replica of the series, the nearest samples before and after `range`.
     /// Returns an empty list if the samples have no regular interval.
-    pub(super) fn neighbours_of_range(
+    pub(super) fn nearest_samples_outside_range(
         &self,
         labels: &Labels,
         range: TimeRange,

@@ -34,7 +34,7 @@ pub(super) struct LabelPolicy {
 impl LabelPolicy {
     /// Returns a string that differs between label policies. Progress files store its hash, so the
     /// field names in it must not change.
-    pub(super) fn checkpoint_identity(&self) -> String {
+    pub(super) fn progress_file_identity(&self) -> String {
         let Self { replica_labels, server_replica_labels, tenant_label, tenant, server_has_tenants } = self;
         format!(
             "LabelPolicy {{ replica_labels: {replica_labels:?}, server_replica_labels: {server_replica_labels:?}, \
@@ -53,7 +53,7 @@ impl LabelPolicy {
     }
 
     /// Whether the external label `name` of a block is added to the imported series.
-    pub(super) fn is_added_to_series(&self, name: &str) -> bool {
+    pub(super) fn is_external_label_imported(&self, name: &str) -> bool {
         // Mimir's __org_id__, __compactor_shard_id__ and the like describe the block, not its series.
         !(self.is_block_replica_label(name)
             || name.starts_with("__")
@@ -69,7 +69,7 @@ impl LabelPolicy {
     /// Whether the replicas of a block are certain to be Thanos Receive instances, which each hold
     /// a part of the same writes, and not scrapers. A tenant label is no proof, because a sidecar
     /// can have one too.
-    pub(super) fn has_receiver_replicas(meta: &Meta) -> bool {
+    pub(super) fn has_thanos_receive_replica_label(meta: &Meta) -> bool {
         meta.labels.contains_key("receive_replica") || meta.labels.contains_key("receive")
     }
 
@@ -97,7 +97,8 @@ impl LabelPolicy {
         names
     }
 
-    /// Whether the user has to state what [`AMBIGUOUS_LABEL`] means inside the series of a block.
+    /// Whether the user has to state if [`AMBIGUOUS_LABEL`] (`replica`) inside the series of a
+    /// block is an HA replica label or a target's label.
     pub(super) fn is_replica_label_ambiguous(&self, meta: &Meta) -> bool {
         self.replica_labels.is_empty() && self.is_from_thanos_receive(meta)
     }
@@ -136,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn label_policy_checkpoint_identity_is_stable() {
+    fn label_policy_progress_file_identity_is_stable() {
         let policy = LabelPolicy {
             replica_labels: vec!["a".to_owned()],
             server_replica_labels: vec!["b".to_owned()],
@@ -146,6 +147,6 @@ mod tests {
         };
         let expected = "LabelPolicy { replica_labels: [\"a\"], server_replica_labels: [\"b\"], tenant_label: \"c\", \
             tenant: Some(\"d\"), server_has_tenants: Some(true) }";
-        assert_eq!(policy.checkpoint_identity(), expected);
+        assert_eq!(policy.progress_file_identity(), expected);
     }
 }

@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use formats::import::{fill_gaps, merge_overlapping_series, positions_in_range, select_samples};
+use formats::import::{
+    copy_samples_at_positions, fill_gaps_from_other_replica, merge_overlapping_series,
+    sample_positions_in_time_range,
+};
 use model::seam::SeriesData;
 use model::{Labels, TimeRange};
 
@@ -67,7 +70,7 @@ impl SeriesReplicas {
 
     /// Whether the series has samples, but at most one per replica, which is too few to infer the
     /// sample interval.
-    pub(super) fn is_sparse(&self) -> bool {
+    pub(super) fn has_at_most_one_sample_per_replica(&self) -> bool {
         self.samples.values().map(|data| data.timestamps.len()).max() == Some(1)
     }
 
@@ -75,7 +78,7 @@ impl SeriesReplicas {
     /// only to infer the sample interval, and are not part of the merged result.
     pub(super) fn add_neighbouring_samples(&mut self, isolated_samples: &IsolatedSamples, range: TimeRange) {
         let Some(labels) = self.samples.values().next().map(|data| data.labels.clone()) else { return };
-        for (name, neighbours) in isolated_samples.neighbours_of_range(&labels, range) {
+        for (name, neighbours) in isolated_samples.nearest_samples_outside_range(&labels, range) {
             self.samples
                 .entry(name)
                 .and_modify(|existing| existing.merge_samples(&neighbours))
@@ -86,7 +89,7 @@ impl SeriesReplicas {
     /// Merges the replicas and returns the samples in `range`.
     pub(super) fn merge_replicas(mut self, range: TimeRange, report: &mut MergeReport) -> SeriesData {
         let samples_read: usize =
-            self.samples.values().map(|data| positions_in_range(data, range).len()).sum();
+            self.samples.values().map(|data| sample_positions_in_time_range(data, range).len()).sum();
         let merged = if self.samples.len() > 1 {
             self.deduplicate_replicas(report)
         } else {
@@ -97,9 +100,13 @@ impl SeriesReplicas {
             report.conflicts += self.conflicts;
             report.conflict_example.get_or_insert_with(|| merged.labels.clone());
         }
-        let within = positions_in_range(&merged, range);
+        let within = sample_positions_in_time_range(&merged, range);
         report.deduplicated += (samples_read - within.len()) as u64;
-        if within.len() == merged.timestamps.len() { merged } else { select_samples(&merged, within) }
+        if within.len() == merged.timestamps.len() {
+            merged
+        } else {
+            copy_samples_at_positions(&merged, within)
+        }
     }
 
     /// Merges the replicas into one series. Each sender's samples are first completed from all
@@ -111,15 +118,17 @@ impl SeriesReplicas {
                 .entry(sender)
                 .and_modify(|existing| {
                     if self.has_scraper_blocks {
-                        *existing = fill_gaps(existing, data);
+                        *existing = fill_gaps_from_other_replica(existing, data);
                     } else {
                         existing.merge_samples(data);
                     }
                 })
                 .or_insert_with(|| data.clone());
         }
-        let merged =
-            senders.into_values().reduce(|merged, next| fill_gaps(&merged, &next)).unwrap_or_default();
+        let merged = senders
+            .into_values()
+            .reduce(|merged, next| fill_gaps_from_other_replica(&merged, &next))
+            .unwrap_or_default();
 
         if let Some(error) =
             merge_check::find_merge_error(&merged, &self.samples.values().collect::<Vec<_>>())

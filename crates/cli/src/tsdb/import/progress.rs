@@ -1,4 +1,5 @@
-//! Reports the progress of a pass over the source on standard error, with the time remaining.
+//! Reports the progress of a pass over the data to import on standard error, with the time
+//! remaining.
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -17,7 +18,7 @@ pub(super) struct Progress {
     activity: &'static str,
     total: u64,
     done: u64,
-    /// The total amount of work that will be done at the end of the current time window.
+    /// The value that `done` reaches when the import's current time window is complete.
     window_end: u64,
     /// The start time of the window being processed, in milliseconds.
     position: i64,
@@ -45,7 +46,7 @@ impl Progress {
         }
     }
 
-    pub(super) fn begin_window(&mut self, window: &Window) {
+    pub(super) fn begin_import_time_window(&mut self, window: &Window) {
         (self.done, self.position) = (self.window_end, window.range.after + 1);
         self.window_end += window.work;
     }
@@ -89,8 +90,9 @@ impl Progress {
         )
     }
 
-    /// Clears the progress line on a terminal, and returns how long the pass over the source took.
-    pub(super) fn finish_pass(self) -> Duration {
+    /// Clears the progress line on a terminal, and returns how long the pass over the data to
+    /// import took.
+    pub(super) fn finish_progress_report(self) -> Duration {
         if self.is_terminal {
             eprint!("\x1b[K");
         }
@@ -106,14 +108,14 @@ mod tests {
 
     #[test]
     fn remaining_time_is_estimated_from_completed_work() {
-        let window = |work| Window { range: TimeRange::closed(0, 9), work };
+        let window = |work| Window { range: TimeRange::from_inclusive_bounds(0, 9), work };
         let plan = Plan { windows: vec![window(10), window(90)] };
         let mut progress = Progress::new("importing", &plan);
 
-        progress.begin_window(&plan.windows[0]);
+        progress.begin_import_time_window(&plan.windows[0]);
         assert!(progress.format_progress_line(Duration::from_secs(1)).ends_with("unknown time remaining"));
 
-        progress.begin_window(&plan.windows[1]);
+        progress.begin_import_time_window(&plan.windows[1]);
         progress.record_progress(15, 6_000);
         assert_eq!(
             progress.format_progress_line(Duration::from_secs(60)),

@@ -260,14 +260,14 @@ impl RemoteRead {
 }
 
 impl Source for RemoteRead {
-    fn checkpoint_identity(&self) -> String {
-        format!("{} {}", self.url, self.endpoint.checkpoint_identity())
+    fn source_id_for_progress_file(&self) -> String {
+        format!("{} {}", self.url, self.endpoint.progress_file_identity())
     }
 
-    fn plan_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
+    fn plan_import_time_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
         let mut plan_builder = PlanBuilder::default();
-        plan_builder.add_range(self.selection.range)?;
-        let plan = plan_builder.build_plan()?;
+        plan_builder.add_sample_time_range(self.selection.range)?;
+        let plan = plan_builder.build_import_plan()?;
 
         // Remote read offers no index, so the collision and retention checks have to read the
         // samples.
@@ -276,26 +276,29 @@ impl Source for RemoteRead {
             && self.replica_labels.is_empty());
         let mut progress = Progress::new("checking labels", &plan);
         for window in &plan.windows {
-            progress.begin_window(window);
-            if !can_collide && !retention.needs_to_check_range(window.range) {
+            progress.begin_import_time_window(window);
+            if !can_collide && !retention.needs_retention_check_for_range(window.range) {
                 self.unchecked_windows.push(*window);
                 continue;
             }
             self.origins = can_collide.then(HashMap::new);
-            self.read_window(window.range, &mut |data, work| {
+            self.read_series_in_time_window(window.range, &mut |data, work| {
                 progress.record_progress(work, data.timestamps.len());
                 if let Some((first, last)) = data.timestamps.first().zip(data.timestamps.last()) {
-                    retention.record_series_range(&data.labels, TimeRange::closed(*first, *last));
+                    retention.check_series_against_retention(
+                        &data.labels,
+                        TimeRange::from_inclusive_bounds(*first, *last),
+                    );
                 }
                 Ok(())
             })?;
         }
-        progress.finish_pass();
+        progress.finish_progress_report();
         self.origins = None;
         Ok(plan)
     }
 
-    fn check_samples(&mut self, purpose: Purpose) -> Result<(), String> {
+    fn check_samples_are_decodable(&mut self, purpose: Purpose) -> Result<(), String> {
         if purpose == Purpose::Read {
             return Ok(());
         }
@@ -303,17 +306,21 @@ impl Source for RemoteRead {
         let plan = Plan { windows: std::mem::take(&mut self.unchecked_windows) };
         let mut progress = Progress::new("checking samples", &plan);
         for window in &plan.windows {
-            progress.begin_window(window);
-            self.read_window(window.range, &mut |data, work| {
+            progress.begin_import_time_window(window);
+            self.read_series_in_time_window(window.range, &mut |data, work| {
                 progress.record_progress(work, data.timestamps.len());
                 Ok(())
             })?;
         }
-        progress.finish_pass();
+        progress.finish_progress_report();
         Ok(())
     }
 
-    fn read_window(&mut self, range: TimeRange, emit: &mut EmitSeries<'_>) -> Result<(), String> {
+    fn read_series_in_time_window(
+        &mut self,
+        range: TimeRange,
+        emit: &mut EmitSeries<'_>,
+    ) -> Result<(), String> {
         (0..self.selection.selectors.len().max(1))
             .try_for_each(|index| self.read_series_for_selector(index, range, emit))
     }

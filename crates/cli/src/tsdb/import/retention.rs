@@ -1,7 +1,7 @@
 //! Applies the server's retention to the import source: as a check before the import, and as a
 //! filter during it.
 
-use formats::import::{positions_in_range, select_samples};
+use formats::import::{copy_samples_at_positions, sample_positions_in_time_range};
 use model::seam::SeriesData;
 use model::time::format_rfc3339;
 use model::{Labels, Matcher, TimeRange};
@@ -29,7 +29,7 @@ impl Retention {
 
     /// Returns the retention cutoff (the oldest kept timestamp) of the series with `labels` if
     /// `timestamp` is before it, and `None` otherwise.
-    fn cutoff_if_expired(&self, labels: &Labels, timestamp: i64) -> Option<i64> {
+    fn retention_cutoff_if_sample_expired(&self, labels: &Labels, timestamp: i64) -> Option<i64> {
         if timestamp >= self.latest_retention_cutoff() {
             return None;
         }
@@ -39,14 +39,16 @@ impl Retention {
 
     /// Removes the samples that the server does not keep, and returns their number.
     pub(super) fn remove_expired_samples(&self, data: &mut SeriesData) -> u64 {
-        let Some(cutoff) =
-            data.timestamps.first().and_then(|first| self.cutoff_if_expired(&data.labels, *first))
+        let Some(cutoff) = data
+            .timestamps
+            .first()
+            .and_then(|first| self.retention_cutoff_if_sample_expired(&data.labels, *first))
         else {
             return 0;
         };
-        let kept = positions_in_range(data, TimeRange::closed(cutoff, i64::MAX));
+        let kept = sample_positions_in_time_range(data, TimeRange::from_inclusive_bounds(cutoff, i64::MAX));
         let expired = kept.start as u64;
-        *data = select_samples(data, kept);
+        *data = copy_samples_at_positions(data, kept);
         expired
     }
 }
@@ -74,7 +76,7 @@ impl RetentionCheck {
     }
 
     /// Whether series in `range` can still change the result of the retention check.
-    pub(super) fn needs_to_check_range(&self, range: TimeRange) -> bool {
+    pub(super) fn needs_retention_check_for_range(&self, range: TimeRange) -> bool {
         let latest = self.retention.latest_retention_cutoff();
         self.first_timestamp_to_import(range).is_some_and(|first| first < latest)
             && self.violation.as_ref().is_none_or(|(cutoff, _)| *cutoff < latest)
@@ -82,17 +84,17 @@ impl RetentionCheck {
 
     /// Records that the series with `labels` has samples in `range`, which is a violation if
     /// retention would drop any of them.
-    pub(super) fn record_series_range(&mut self, labels: &Labels, range: TimeRange) {
+    pub(super) fn check_series_against_retention(&mut self, labels: &Labels, range: TimeRange) {
         if let Some(cutoff) = self
             .first_timestamp_to_import(range)
-            .and_then(|first| self.retention.cutoff_if_expired(labels, first))
+            .and_then(|first| self.retention.retention_cutoff_if_sample_expired(labels, first))
             && self.violation.as_ref().is_none_or(|(previous, _)| *previous < cutoff)
         {
             self.violation = Some((cutoff, labels.clone()));
         }
     }
 
-    pub(super) fn fail_if_violated(self) -> Result<(), String> {
+    pub(super) fn fail_if_retention_drops_samples(self) -> Result<(), String> {
         let Some((cutoff, labels)) = self.violation else { return Ok(()) };
         // Suggest a start time somewhat after the retention cutoff, because the cutoff advances
         // until the import is run again.

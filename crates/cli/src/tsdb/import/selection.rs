@@ -45,8 +45,8 @@ impl Selection {
         let is_replica = |name: &str| replica_labels.iter().any(|label| label == name);
         let mut replica = Labels::empty();
         if !replica_labels.is_empty() && original.iter().any(|(name, _)| is_replica(name)) {
-            replica = original.filter_by_name(is_replica);
-            original = original.filter_by_name(|name| !is_replica(name));
+            replica = original.filter_labels_by_name(is_replica);
+            original = original.filter_labels_by_name(|name| !is_replica(name));
         }
         if self.added.is_empty() && self.removed.is_empty() && external.is_empty() {
             return Ok(Relabeled { labels: original.clone(), original, replica });
@@ -78,7 +78,7 @@ impl Selection {
 
     /// Returns a string that identifies the selected time range, series and label changes, for the
     /// ID of the progress file.
-    pub(super) fn checkpoint_identity(&self) -> String {
+    pub(super) fn import_checkpoint_identity(&self) -> String {
         let describe = |matchers: &Vec<Matcher>| matchers.iter().map(Matcher::to_string).collect::<Vec<_>>();
         let selectors: Vec<_> = self.selectors.iter().map(describe).collect();
         let TimeRange { after, until } = self.range;
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selection_checkpoint_identity_is_stable() {
+    fn import_checkpoint_identity_is_stable() {
         let selection = Selection {
             range: TimeRange { after: 1, until: 2 },
             added: Labels::empty().with_label("a", "b"),
@@ -118,6 +118,6 @@ mod tests {
             selectors: vec![vec![Matcher::equal("e", "f")]],
         };
         let expected = r#"TimeRange { after: 1, until: 2 } {"a": "b"} [("c", "d")] true [["e=\"f\""]]"#;
-        assert_eq!(selection.checkpoint_identity(), expected);
+        assert_eq!(selection.import_checkpoint_identity(), expected);
     }
 }

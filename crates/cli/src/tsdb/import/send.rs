@@ -14,7 +14,7 @@ use super::progress::Progress;
 use super::retention::Retention;
 use super::source::{Plan, Source};
 
-pub(super) fn send_windows(
+pub(super) fn import_time_windows(
     source: &mut dyn Source,
     plan: &Plan,
     pipeline: &BatchPipeline<'_>,
@@ -37,7 +37,7 @@ pub(super) fn send_windows(
     };
 
     for window in &plan.windows {
-        progress.begin_window(window);
+        progress.begin_import_time_window(window);
         let on_stored = |stored: StoreResult| {
             (written, skipped) = (written + stored.written, skipped + stored.skipped);
             for (reason, samples, example) in stored.rejected {
@@ -53,7 +53,7 @@ pub(super) fn send_windows(
             }
         };
 
-        let result = pipeline.send_window_in_batches(
+        let result = pipeline.send_time_window_in_batches(
             source,
             window.range,
             retention,
@@ -70,7 +70,7 @@ pub(super) fn send_windows(
         checkpoint.save_imported_until(window.range.until)?;
     }
 
-    let seconds = progress.finish_pass().as_secs_f64();
+    let seconds = progress.finish_progress_report().as_secs_f64();
     println!(
         "imported {written} samples in {seconds:.1} s ({:.0} samples/s); skipped {skipped} where the server had samples",
         written as f64 / seconds

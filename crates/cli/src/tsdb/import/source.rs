@@ -19,8 +19,8 @@ const MAX_WINDOWS: i64 = 500_000;
 
 pub(super) const NOTHING_SELECTED: &str = "the source has no samples that match --match, --start, --end and --source.tenant, or they are all in skipped blocks";
 
-/// A callback that receives the samples of one series in a time window, and the amount of planned
-/// work that they account for in the progress report.
+/// A callback that receives the samples of one imported series in a time window, and the amount by
+/// which they advance the import's progress.
 pub(super) type EmitSeries<'a> = dyn FnMut(SeriesData, u64) -> Result<(), String> + 'a;
 
 /// Whether the samples of the source are read in order to write them to the server, or only to
@@ -35,32 +35,37 @@ pub(super) enum Purpose {
 
 pub(super) trait Source {
     /// Returns a string that identifies this import source, for the ID of the progress file.
-    fn checkpoint_identity(&self) -> String;
+    fn source_id_for_progress_file(&self) -> String;
 
     /// Finds the time windows that may have selected samples, and passes their series to
     /// `retention`. Fails if different series would get the same labels. Must be called before any
     /// samples are read.
-    fn plan_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String>;
+    fn plan_import_time_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String>;
 
-    /// Checks the samples of the source, after `plan_windows`. For a write, fails unless every
+    /// Checks the samples of the source, after `plan_import_time_windows`. For a write, fails unless every
     /// selected sample can be decoded.
-    fn check_samples(&mut self, purpose: Purpose) -> Result<(), String>;
+    fn check_samples_are_decodable(&mut self, purpose: Purpose) -> Result<(), String>;
 
     /// Returns the statistics about samples that were dropped while merging replicas and
     /// overlapping blocks since the last call.
-    fn take_merge_report(&mut self) -> MergeReport {
+    fn take_sample_merge_report(&mut self) -> MergeReport {
         MergeReport::default()
     }
 
-    /// Emits the selected series of `range`, grouped by target.
-    fn read_window(&mut self, range: TimeRange, emit: &mut EmitSeries<'_>) -> Result<(), String>;
+    /// Passes each series that is selected for import to `emit`, with its samples in `range`,
+    /// grouped by target.
+    fn read_series_in_time_window(
+        &mut self,
+        range: TimeRange,
+        emit: &mut EmitSeries<'_>,
+    ) -> Result<(), String>;
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
     pub(super) range: TimeRange,
-    /// The amount of work in this time window, for progress reporting, in a unit that the source
-    /// chooses.
+    /// The amount of import work in this time window, for progress reporting. The import source
+    /// (TSDB blocks or remote read) chooses the unit.
     pub(super) work: u64,
 }
 
@@ -71,8 +76,8 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Returns the part of the plan after `timestamp`.
-    pub(super) fn remaining_after(&self, timestamp: i64) -> Self {
+    /// Returns the import plan that remains for the samples after `timestamp`.
+    pub(super) fn windows_after_timestamp(&self, timestamp: i64) -> Self {
         let mut windows = self.windows.clone();
         windows.retain(|window| window.range.until > timestamp);
         if let Some(first) = windows.first_mut() {
@@ -93,7 +98,7 @@ pub(super) struct PlanBuilder {
 
 impl PlanBuilder {
     /// Adds one unit of work to each time window that `range` overlaps. `range` must not be empty.
-    pub(super) fn add_range(&mut self, range: TimeRange) -> Result<(), String> {
+    pub(super) fn add_sample_time_range(&mut self, range: TimeRange) -> Result<(), String> {
         let first = (range.after + 1).div_euclid(WINDOW_MS);
         let last = range.until.div_euclid(WINDOW_MS);
         if last - first > MAX_WINDOWS {
@@ -106,12 +111,14 @@ impl PlanBuilder {
         Ok(())
     }
 
-    pub(super) fn build_plan(self) -> Result<Plan, String> {
+    pub(super) fn build_import_plan(self) -> Result<Plan, String> {
         let total_range = self.range.ok_or(NOTHING_SELECTED)?;
         let window = |(number, work): (i64, u64)| {
             let start = number.saturating_mul(WINDOW_MS);
-            let range =
-                intersect_ranges(total_range, TimeRange::closed(start, start.saturating_add(WINDOW_MS - 1)))?;
+            let range = intersect_ranges(
+                total_range,
+                TimeRange::from_inclusive_bounds(start, start.saturating_add(WINDOW_MS - 1)),
+            )?;
             Some(Window { range, work })
         };
         Ok(Plan { windows: self.work.into_iter().filter_map(window).collect() })

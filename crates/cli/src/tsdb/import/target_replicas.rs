@@ -21,7 +21,7 @@ pub(super) struct TargetReplicaCheck {
 }
 
 impl TargetReplicaCheck {
-    pub(super) fn check_replica_label(
+    pub(super) fn reject_non_ha_replica_label(
         &mut self,
         series: &Relabeled,
         first_chunk: &SeriesData,

@@ -23,13 +23,13 @@ const DAY_MS: i64 = 24 * super::HOUR_MS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The server has every sample of the source, except that from `--live-since` on it may have
-    /// another sender's samples instead.
+    /// The server has every sample of the imported data, except that from `--live-since` on it may
+    /// have another sender's samples instead.
     Equal,
-    /// The server has samples that differ from the source's, before `--live-since`.
+    /// Before `--live-since`, the server has samples that differ from those of the imported data.
     OtherSender,
     Missing,
-    /// The server has everything that was imported, but the source has more.
+    /// The server has every imported sample, but the import left out some selected samples.
     Incomplete,
 }
 
@@ -37,9 +37,9 @@ pub(super) enum Verdict {
 /// samples.
 pub(super) struct VerificationScope {
     pub(super) live_since: Option<i64>,
-    /// Messages about selected samples of the source that the import leaves out.
+    /// Messages about samples that were selected for the import, but that it leaves out.
     pub(super) omissions: Vec<String>,
-    /// The command-line flags in use that restrict the import to a part of the source, such as
+    /// The command-line flags in use that restrict which of the input data is imported, such as
     /// `--match`.
     pub(super) selecting_flags: Vec<&'static str>,
 }
@@ -50,14 +50,15 @@ struct VerificationTotals {
     source: Digest,
     server: Digest,
     comparison: Comparison,
-    /// The labels of the series that have the first missing sample (`comparison.first_missing`) and
-    /// the first sample of another sender (`comparison.first_other`).
+    /// The labels of two example series: the one with the first sample that the server lacks
+    /// (`comparison.first_missing`), and the one with the first sample that another sender wrote
+    /// (`comparison.first_other`).
     missing_example: Labels,
     other_example: Labels,
 }
 
 impl VerificationTotals {
-    fn add_totals(&mut self, other: &Self) {
+    fn add_verification_totals(&mut self, other: &Self) {
         let before = self.comparison;
         self.source += other.source;
         self.server += other.server;
@@ -70,7 +71,7 @@ impl VerificationTotals {
         }
     }
 
-    fn determine_verdict(&self, live_since: Option<i64>) -> Verdict {
+    fn determine_verification_verdict(&self, live_since: Option<i64>) -> Verdict {
         match self.comparison.first_other {
             _ if self.comparison.missing > 0 => Verdict::Missing,
             Some(first) if live_since.is_none_or(|since| first < since) => Verdict::OtherSender,
@@ -89,32 +90,33 @@ pub(super) fn verify_import(
     let mut progress = Progress::new("verifying", plan);
     let mut days = BTreeMap::<i64, VerificationTotals>::new();
     let mut expired = 0;
-    // Discard the report of the write pass, which counted the same samples.
-    source.take_merge_report();
+    // Discard the merge report left from writing the samples, because verification counts the same
+    // samples again.
+    source.take_sample_merge_report();
 
     for window in &plan.windows {
-        progress.begin_window(window);
+        progress.begin_import_time_window(window);
         // Fetch the retention for each window, because it keeps deleting samples during a long
         // import.
         let retention = pipeline.runtime.block_on(client.fetch_limits())?.retention;
         let day = window.range.until.div_euclid(DAY_MS);
-        let request = |batch| verify_batch(Arc::clone(client), batch);
-        expired += pipeline.send_window_in_batches(
+        let request = |batch| verify_imported_series_batch(Arc::clone(client), batch);
+        expired += pipeline.send_time_window_in_batches(
             source,
             window.range,
             &retention,
             &mut progress,
             request,
-            |tally| days.entry(day).or_default().add_totals(&tally),
+            |tally| days.entry(day).or_default().add_verification_totals(&tally),
         )?;
     }
-    progress.finish_pass();
+    progress.finish_progress_report();
     if days.is_empty() && expired == 0 {
         return Err(NOTHING_SELECTED.to_owned());
     }
 
-    let total = print_daily_results(&days, scope.live_since);
-    let merge_report = source.take_merge_report();
+    let total = print_daily_verification_results(&days, scope.live_since);
+    let merge_report = source.take_sample_merge_report();
     if merge_report.deduplicated > 0 {
         println!("{} samples were left out in favour of another replica's.", merge_report.deduplicated);
     }
@@ -122,18 +124,21 @@ pub(super) fn verify_import(
     if expired > 0 {
         scope.omissions.push(format!("{expired} samples are older than the server's retention"));
     }
-    Ok(print_verdict(&total, &scope))
+    Ok(print_import_verification_verdict(&total, &scope))
 }
 
-async fn verify_batch(client: Arc<Client>, batch: Vec<Series>) -> Result<VerificationTotals, String> {
-    // Compare each series only from its first to its last sample, so that live writes after the end
-    // of the source do not count as a difference.
+async fn verify_imported_series_batch(
+    client: Arc<Client>,
+    batch: Vec<Series>,
+) -> Result<VerificationTotals, String> {
+    // Compare each series only from its first to its last imported sample, so that later live
+    // writes do not count as a difference.
     let without_samples = |Series { range, data }: &Series| Series {
         range: data
             .timestamps
             .first()
             .zip(data.timestamps.last())
-            .map_or(*range, |(first, last)| TimeRange::closed(*first, *last)),
+            .map_or(*range, |(first, last)| TimeRange::from_inclusive_bounds(*first, *last)),
         data: SeriesData { labels: data.labels.clone(), ..SeriesData::default() },
     };
     let stored = client.fetch_checksums(&batch.iter().map(without_samples).collect::<Vec<_>>()).await?;
@@ -152,10 +157,11 @@ async fn verify_batch(client: Arc<Client>, batch: Vec<Series>) -> Result<Verific
     }
 
     if !differing.is_empty() {
-        for (series, comparison) in differing.iter().zip(client.compare_series(&differing).await?) {
+        for (series, comparison) in differing.iter().zip(client.compare_with_stored_series(&differing).await?)
+        {
             let missing_example = series.data.labels.clone();
             let other_example = series.data.labels.clone();
-            tally.add_totals(&VerificationTotals {
+            tally.add_verification_totals(&VerificationTotals {
                 comparison,
                 missing_example,
                 other_example,
@@ -167,14 +173,14 @@ async fn verify_batch(client: Arc<Client>, batch: Vec<Series>) -> Result<Verific
 }
 
 /// Prints the verification result of each day on one line, and returns the totals over all days.
-fn print_daily_results(
+fn print_daily_verification_results(
     days: &BTreeMap<i64, VerificationTotals>,
     live_since: Option<i64>,
 ) -> VerificationTotals {
     println!("day (UTC)   source samples  source checksum   server samples  server checksum   result");
     let mut total = VerificationTotals::default();
     for (day, tally) in days {
-        let result = match tally.determine_verdict(live_since) {
+        let result = match tally.determine_verification_verdict(live_since) {
             Verdict::Missing => "MISSING SAMPLES",
             Verdict::OtherSender => "OTHER SAMPLES",
             _ if tally.comparison.first_other.is_some() => "overlaps live writes",
@@ -190,12 +196,12 @@ fn print_daily_results(
             server.samples,
             server.checksum
         );
-        total.add_totals(tally);
+        total.add_verification_totals(tally);
     }
     total
 }
 
-fn print_verdict(total: &VerificationTotals, scope: &VerificationScope) -> Verdict {
+fn print_import_verification_verdict(total: &VerificationTotals, scope: &VerificationScope) -> Verdict {
     let Comparison { identical, conflicting, covered, missing, extra, first_missing, first_other } =
         total.comparison;
     println!("{identical} of {} samples are identical on the server.", total.source.samples);
@@ -210,7 +216,7 @@ fn print_verdict(total: &VerificationTotals, scope: &VerificationScope) -> Verdi
         println!("not verified: {}", escape_for_terminal(omission));
     }
 
-    let verdict = match total.determine_verdict(scope.live_since) {
+    let verdict = match total.determine_verification_verdict(scope.live_since) {
         Verdict::Equal if !scope.omissions.is_empty() => Verdict::Incomplete,
         verdict => verdict,
     };

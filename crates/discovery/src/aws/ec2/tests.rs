@@ -5,7 +5,7 @@ use http_client::test_server::{RecordedRequest, Server, TestResponse, ok_respons
 
 use super::*;
 use crate::refresh::Kind;
-use crate::refresh::tests::discover_as_text;
+use crate::refresh::tests::discover_and_format_targets;
 
 const FIRST_PAGE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
 <DescribeInstancesResponse xmlns="http://ec2.amazonaws.com/doc/2016-11-15/">
@@ -73,7 +73,7 @@ async fn instances_are_discovered_across_pages() {
     let account = Account { region: "eu-1".into(), keys, ..mock_account(&server) };
     let filters = vec![Filter { name: "tag:a".into(), values: vec!["b".into(), "c".into()] }];
 
-    let got = discover_as_text(Kind::Ec2(Ec2 { account, port: 9100, filters })).await;
+    let got = discover_and_format_targets(Kind::Ec2(Ec2 { account, port: 9100, filters })).await;
     assert_eq!(
         got.replace("ec2_", ""),
         "10.0.0.1:9100 ami=ami-1 architecture=x86_64 availability_zone=eu-1a availability_zone_id=eu-az1 \
@@ -95,7 +95,7 @@ async fn instances_are_discovered_across_pages() {
 async fn instance_metadata_provides_the_region_and_the_credentials_to_assume_a_role() {
     let server = Server::start(mock_aws_response).await;
     let account = Account { role_arn: "arn:r".into(), ..mock_account(&server) };
-    let found = discover_as_text(Kind::Ec2(Ec2 { account, port: 80, filters: Vec::new() })).await;
+    let found = discover_and_format_targets(Kind::Ec2(Ec2 { account, port: 80, filters: Vec::new() })).await;
     assert!(found.contains("region=eu-1"), "{found}");
     let requests = server.take_requests();
     let signer = |uri: &str| requests.iter().find(|sent| sent.uri == uri).unwrap().header("authorization");

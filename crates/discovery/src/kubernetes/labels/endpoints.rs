@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Views, add_metadata};
+use super::{Views, add_object_metadata_labels};
 use crate::config::TargetGroup;
 use crate::kubernetes::objects::{
     Address, Endpoint, EndpointSlice, Endpoints, Pod, Reference, Service, SlicePort, SubsetPort,
@@ -20,14 +20,14 @@ type SeenPods<'a> = BTreeMap<(&'a str, &'a str), (&'a Pod, Vec<i32>)>;
 impl Views {
     pub(super) fn add_endpoints_targets(&self, endpoints: &Endpoints, targets: &mut Vec<TargetGroup>) {
         let metadata = &endpoints.metadata;
-        let mut common = self.new_labels();
+        let mut common = self.empty_meta_labels();
         common.set("namespace", &*metadata.namespace);
         if let Some(service) = self.services.get(&metadata.namespace, &metadata.name) {
             common.merge_labels_from(&self.service_labels(service));
         }
-        add_metadata(&mut common, metadata, "endpoints");
+        add_object_metadata_labels(&mut common, metadata, "endpoints");
         self.attach_namespace_metadata(&mut common, &metadata.namespace);
-        common.share_with_clones();
+        common.share_labels_with_clones();
 
         let source = format!("endpoints/{}/{}", metadata.namespace, metadata.name);
         let mut seen = SeenPods::new();
@@ -42,13 +42,13 @@ impl Views {
                     if let Some(pod) = self.referenced_pod(address.target_ref.as_ref()) {
                         labels.merge_labels_from(&self.pod_labels(pod));
                         add_container_labels(&mut labels, pod, port.port, Some(&port.protocol));
-                        record_seen_port(&mut seen, pod, Some(port.port));
+                        record_covered_pod_port(&mut seen, pod, Some(port.port));
                     }
-                    targets.push(labels.into_target(join_host_port(&address.ip, port.port), &source));
+                    targets.push(labels.into_target_group(join_host_port(&address.ip, port.port), &source));
                 }
             }
         }
-        self.add_remaining_port_targets(&common, &seen, &source, targets);
+        self.add_targets_for_uncovered_pod_ports(&common, &seen, &source, targets);
     }
 
     fn add_address_labels(&self, labels: &mut MetaLabels, address: &Address, port: &SubsetPort, ready: &str) {
@@ -68,9 +68,9 @@ impl Views {
 
     pub(super) fn add_slice_targets(&self, slice: &EndpointSlice, targets: &mut Vec<TargetGroup>) {
         let metadata = &slice.metadata;
-        let mut common = self.new_labels();
+        let mut common = self.empty_meta_labels();
         common.set("namespace", &*metadata.namespace).set("endpointslice_address_type", &*slice.address_type);
-        add_metadata(&mut common, metadata, "endpointslice");
+        add_object_metadata_labels(&mut common, metadata, "endpointslice");
 
         let service = metadata.labels.get(SERVICE_NAME_LABEL);
         let service = service.and_then(|name| self.services.get(&metadata.namespace, name));
@@ -81,7 +81,7 @@ impl Views {
         if service.is_some_and(|service| is_secondary_ip_family(service, slice)) {
             return;
         }
-        common.share_with_clones();
+        common.share_labels_with_clones();
 
         let source = format!("endpointslice/{}/{}", metadata.namespace, metadata.name);
         let mut seen = SeenPods::new();
@@ -95,17 +95,17 @@ impl Views {
                         if let Some(port) = port.port {
                             add_container_labels(&mut labels, pod, port, None);
                         }
-                        record_seen_port(&mut seen, pod, port.port);
+                        record_covered_pod_port(&mut seen, pod, port.port);
                     }
                     let address = match port.port {
                         Some(port) => join_host_port(address, port),
                         None => address.to_string(),
                     };
-                    targets.push(labels.into_target(address, &source));
+                    targets.push(labels.into_target_group(address, &source));
                 }
             }
         }
-        self.add_remaining_port_targets(&common, &seen, &source, targets);
+        self.add_targets_for_uncovered_pod_ports(&common, &seen, &source, targets);
     }
 
     fn add_endpoint_labels(&self, labels: &mut MetaLabels, endpoint: &Endpoint, port: &SlicePort) {
@@ -140,8 +140,8 @@ impl Views {
             labels.set("endpointslice_address_target_name", &*target.name);
         }
         for (name, value) in &endpoint.deprecated_topology.0 {
-            labels.set_sanitized("endpointslice_endpoint_topology_", name, &**value);
-            labels.set_sanitized("endpointslice_endpoint_topology_present_", name, "true");
+            labels.set_label_with_sanitized_name("endpointslice_endpoint_topology_", name, &**value);
+            labels.set_label_with_sanitized_name("endpointslice_endpoint_topology_present_", name, "true");
         }
         self.attach_node_metadata(
             labels,
@@ -154,8 +154,9 @@ impl Views {
         self.pods.get(&target.namespace, &target.name)
     }
 
-    /// Adds a target for each container port of the pods in `seen` that no endpoint covers.
-    fn add_remaining_port_targets(
+    /// Adds a target for each container port of the pods in `seen` that no Kubernetes endpoint
+    /// covers.
+    fn add_targets_for_uncovered_pod_ports(
         &self,
         common: &MetaLabels,
         seen: &SeenPods<'_>,
@@ -177,7 +178,7 @@ impl Views {
                         .set("pod_container_port_protocol", &*port.protocol)
                         .set("pod_container_init", is_init.to_string());
                     let address = join_host_port(&pod.status.pod_ip, port.container_port);
-                    targets.push(labels.into_target(address, source));
+                    targets.push(labels.into_target_group(address, source));
                 }
             }
         }
@@ -206,7 +207,7 @@ fn add_container_labels(labels: &mut MetaLabels, pod: &Pod, port: i32, protocol:
     }
 }
 
-fn record_seen_port<'a>(seen: &mut SeenPods<'a>, pod: &'a Pod, port: Option<i32>) {
+fn record_covered_pod_port<'a>(seen: &mut SeenPods<'a>, pod: &'a Pod, port: Option<i32>) {
     let key = (&*pod.metadata.namespace, &*pod.metadata.name);
     seen.entry(key).or_insert_with(|| (pod, Vec::new())).1.extend(port);
 }

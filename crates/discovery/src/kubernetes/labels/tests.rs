@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 use super::*;
 use crate::meta_labels::format_groups;
 
-fn view_from_json<T: DeserializeOwned>(objects: &Value) -> View<T> {
+fn kubernetes_cache_view_from_json<T: DeserializeOwned>(objects: &Value) -> View<T> {
     let objects: Vec<Value> = serde_json::from_value(objects.clone()).unwrap_or_default();
     let entry = |object: Value| {
         let part = |name: &str| object["metadata"][name].as_str().unwrap_or_default().to_owned();
-        let key = cache_key(&part("namespace"), &part("name"));
+        let key = namespaced_name_key(&part("namespace"), &part("name"));
         (key, Arc::new(serde_json::from_value(object).unwrap()))
     };
     View(vec![Arc::new(objects.into_iter().map(entry).collect())])
@@ -20,15 +20,15 @@ fn view_from_json<T: DeserializeOwned>(objects: &Value) -> View<T> {
 /// `__meta_kubernetes_` label prefix.
 fn assert_targets(role: Role, attach: Attach, objects: &Value, want: &str) {
     let views = Views {
-        pods: view_from_json(&objects["pods"]),
-        services: view_from_json(&objects["services"]),
-        ingresses: view_from_json(&objects["ingresses"]),
-        endpoints: view_from_json(&objects["endpoints"]),
-        slices: view_from_json(&objects["slices"]),
-        nodes: view_from_json(&objects["nodes"]),
-        namespaces: view_from_json(&objects["namespaces"]),
-        replica_sets: view_from_json(&objects["replica_sets"]),
-        jobs: view_from_json(&objects["jobs"]),
+        pods: kubernetes_cache_view_from_json(&objects["pods"]),
+        services: kubernetes_cache_view_from_json(&objects["services"]),
+        ingresses: kubernetes_cache_view_from_json(&objects["ingresses"]),
+        endpoints: kubernetes_cache_view_from_json(&objects["endpoints"]),
+        slices: kubernetes_cache_view_from_json(&objects["slices"]),
+        nodes: kubernetes_cache_view_from_json(&objects["nodes"]),
+        namespaces: kubernetes_cache_view_from_json(&objects["namespaces"]),
+        replica_sets: kubernetes_cache_view_from_json(&objects["replica_sets"]),
+        jobs: kubernetes_cache_view_from_json(&objects["jobs"]),
         attach,
         interner: Arc::default(),
     };

@@ -120,7 +120,7 @@ pub(super) struct Context {
 }
 
 impl State {
-    pub(super) fn is_script_literal(self) -> bool {
+    pub(super) fn is_in_javascript_literal(self) -> bool {
         matches!(self, Self::JsString(_) | Self::JsTemplate | Self::JsRegexp)
     }
 
@@ -146,7 +146,7 @@ fn uppercase_acronyms(name: String) -> String {
 
 impl Attr {
     /// Returns the parser state at the start of the attribute's value.
-    pub(super) fn state_at_value_start(self) -> State {
+    pub(super) fn parser_state_at_attribute_value(self) -> State {
         match self {
             Self::None | Self::ScriptType => State::Attr,
             Self::Script => State::Js,
@@ -159,22 +159,22 @@ impl Attr {
 }
 
 impl Context {
-    pub(super) fn from_state(state: State) -> Self {
+    pub(super) fn from_parser_state(state: State) -> Self {
         Self { state, ..Self::default() }
     }
 
-    pub(super) fn from_state_and_element(state: State, element: Element) -> Self {
-        Self { element, ..Self::from_state(state) }
+    pub(super) fn from_parser_state_and_element(state: State, element: Element) -> Self {
+        Self { element, ..Self::from_parser_state(state) }
     }
 
-    /// Returns the context of an action whose output may start an attribute name or value (Go's
-    /// `nudge`).
-    pub(super) fn context_for_action_output(&self) -> Self {
+    /// Returns the HTML context of a template action (`{{…}}`) whose output may start an attribute
+    /// name or value (Go's `nudge`).
+    pub(super) fn html_context_for_action_output(&self) -> Self {
         match self.state {
             State::Tag => Self { state: State::AttrName, ..self.clone() },
             State::AfterName => Self { state: State::AttrName, attr: Attr::None, ..self.clone() },
             State::BeforeValue => Self {
-                state: self.attr.state_at_value_start(),
+                state: self.attr.parser_state_at_attribute_value(),
                 delim: Delim::SpaceOrTagEnd,
                 attr: Attr::None,
                 ..self.clone()
@@ -183,9 +183,9 @@ impl Context {
         }
     }
 
-    /// Returns the context after two alternative branches, or `None` if their contexts are
-    /// incompatible.
-    pub(super) fn join_with_branch(&self, other: &Self) -> Option<Self> {
+    /// Returns the HTML context after two alternative template branches, or `None` if their
+    /// contexts are incompatible.
+    pub(super) fn merge_with_branch_html_context(&self, other: &Self) -> Option<Self> {
         if self.state == State::Dead {
             Some(other.clone())
         } else if other.state == State::Dead || self == other {
@@ -195,14 +195,18 @@ impl Context {
         } else if *other == (Self { js: other.js, ..self.clone() }) {
             Some(Self { js: JsCtx::Unknown, ..self.clone() })
         } else {
-            let first = self.context_for_action_output();
-            let second = other.context_for_action_output();
-            if first == *self && second == *other { None } else { first.join_with_branch(&second) }
+            let first = self.html_context_for_action_output();
+            let second = other.html_context_for_action_output();
+            if first == *self && second == *other {
+                None
+            } else {
+                first.merge_with_branch_html_context(&second)
+            }
         }
     }
 
     /// Formats each field of the HTML context as Go prints it, in declaration order.
-    fn format_fields_like_go(&self) -> [String; 7] {
+    fn format_context_fields_like_go(&self) -> [String; 7] {
         let braces: Vec<String> = self.braces.iter().map(usize::to_string).collect();
         [
             self.state.go_constant_name(),
@@ -215,15 +219,15 @@ impl Context {
         ]
     }
 
-    /// Returns the name under which the template `name` is rewritten for this context.
+    /// Returns the name of the copy of the template `name` that is escaped for this HTML context.
     pub(super) fn mangle_template_name(&self, name: &str) -> String {
         if self.state == State::Text {
             return name.to_owned();
         }
         let parts = self
-            .format_fields_like_go()
+            .format_context_fields_like_go()
             .into_iter()
-            .zip(Self::default().format_fields_like_go())
+            .zip(Self::default().format_context_fields_like_go())
             .filter(|(actual, default)| actual != default);
         parts.fold(format!("{name}$htmltemplate"), |name, (part, _)| format!("{name}_{part}"))
     }
@@ -231,6 +235,6 @@ impl Context {
 
 impl fmt::Display for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{{{} <nil>}}", self.format_fields_like_go().join(" "))
+        write!(f, "{{{} <nil>}}", self.format_context_fields_like_go().join(" "))
     }
 }

@@ -60,7 +60,7 @@ pub(in crate::template) enum Escaper {
 
 impl Escaper {
     /// Returns the built-in function that can replace this escaper.
-    pub(super) fn equivalent_builtin(self) -> Option<Self> {
+    pub(super) fn equivalent_builtin_escaper(self) -> Option<Self> {
         match self {
             Self::Text | Self::Rcdata | Self::Attr => Some(Self::BuiltinHtml),
             Self::UrlNormalize | Self::UrlQuery => Some(Self::BuiltinUrlQuery),

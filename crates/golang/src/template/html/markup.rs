@@ -32,7 +32,7 @@ pub(super) fn is_space(c: char) -> bool {
     c.is_ascii_whitespace()
 }
 
-fn leading_space_len(text: &str) -> usize {
+fn leading_whitespace_len(text: &str) -> usize {
     text.len() - text.trim_ascii_start().len()
 }
 
@@ -42,15 +42,15 @@ pub(super) fn starts_with_ignoring_case(text: &str, prefix: &str) -> bool {
 
 /// Returns the start of `text`, quoted for an error message.
 pub(super) fn quoted_excerpt(text: &str) -> String {
-    sprintf("%.32q", &[Value::text(text)])
+    sprintf("%.32q", &[Value::new_text(text)])
 }
 
 /// Consumes `text` up to the next change of the HTML context, or to its end, and updates `context`.
 /// Returns the number of bytes consumed.
-pub(super) fn advance_context(context: &mut Context, text: &str) -> TransitionResult {
+pub(super) fn scan_to_next_html_context(context: &mut Context, text: &str) -> TransitionResult {
     match context.state {
-        State::Text => Ok(advance_in_html_text(context, text)),
-        State::Tag => advance_in_html_tag(context, text),
+        State::Text => Ok(scan_to_next_html_tag_or_comment(context, text)),
+        State::Tag => scan_attribute_name_or_tag_end(context, text),
         State::AttrName => {
             let len = attribute_name_end(text, 0)?;
             if len < text.len() {
@@ -58,13 +58,13 @@ pub(super) fn advance_context(context: &mut Context, text: &str) -> TransitionRe
             }
             Ok(len)
         }
-        State::AfterName | State::BeforeValue => Ok(advance_around_equals_sign(context, text)),
+        State::AfterName | State::BeforeValue => Ok(scan_attribute_equals_sign_or_quote(context, text)),
         State::Rcdata => {
             Ok(find_end_tag(context, text).inspect(|_| *context = Context::default()).unwrap_or(text.len()))
         }
         State::Attr | State::Dead => Ok(text.len()),
         State::Url | State::Srcset => {
-            update_url_part(context, text);
+            track_url_query_or_fragment_start(context, text);
             Ok(text.len())
         }
         State::MetaContent => {
@@ -73,25 +73,25 @@ pub(super) fn advance_context(context: &mut Context, text: &str) -> TransitionRe
                     .then(|| text[offset + 3..].trim_ascii_start())?
                     .strip_prefix('=')
             });
-            Ok(switch_state_at_offset(
+            Ok(switch_parser_state_at_offset(
                 context,
                 State::MetaContentUrl,
                 value.map(|value| text.len() - value.len()),
                 text,
             ))
         }
-        State::MetaContentUrl => Ok(switch_state_at_offset(
+        State::MetaContentUrl => Ok(switch_parser_state_at_offset(
             context,
             State::MetaContent,
             text.find(';').map(|offset| offset + 1),
             text,
         )),
-        State::Js => script::advance_in_js_code(context, text),
+        State::Js => script::advance_context_over_js_code(context, text),
         State::JsString(_) | State::JsTemplate | State::JsRegexp => {
-            script::advance_in_js_literal(context, text)
+            script::advance_context_over_js_literal(context, text)
         }
-        State::Css => Ok(style::advance_in_css_code(context, text)),
-        State::CssString(_) | State::CssUrl(_) => style::advance_in_css_string(context, text),
+        State::Css => Ok(style::update_escape_context_in_css(context, text)),
+        State::CssString(_) | State::CssUrl(_) => style::update_escape_context_in_css_string(context, text),
         State::Comment(kind) => {
             let after = |end: &str| text.find(end).map(|offset| offset + end.len());
             let (state, end) = match kind {
@@ -103,21 +103,26 @@ pub(super) fn advance_context(context: &mut Context, text: &str) -> TransitionRe
                     (State::Js, text.find(script::LINE_ENDS))
                 }
             };
-            Ok(switch_state_at_offset(context, state, end, text))
+            Ok(switch_parser_state_at_offset(context, state, end, text))
         }
     }
 }
 
 /// Sets the parser state to `state` and returns `offset` as the number of bytes consumed. If
 /// `offset` is `None`, keeps the state and consumes all of `text`.
-fn switch_state_at_offset(context: &mut Context, state: State, offset: Option<usize>, text: &str) -> usize {
+fn switch_parser_state_at_offset(
+    context: &mut Context,
+    state: State,
+    offset: Option<usize>,
+    text: &str,
+) -> usize {
     offset.inspect(|_| context.state = state).unwrap_or(text.len())
 }
 
-fn advance_in_html_text(context: &mut Context, text: &str) -> usize {
+fn scan_to_next_html_tag_or_comment(context: &mut Context, text: &str) -> usize {
     for (offset, _) in text.match_indices('<') {
         if text[offset..].starts_with("<!--") {
-            *context = Context::from_state(State::Comment(Comment::Html));
+            *context = Context::from_parser_state(State::Comment(Comment::Html));
             return offset + 4;
         }
 
@@ -134,7 +139,7 @@ fn advance_in_html_text(context: &mut Context, text: &str) -> usize {
                 "meta" => Element::Meta,
                 _ => Element::None,
             };
-            *context = Context::from_state_and_element(State::Tag, element);
+            *context = Context::from_parser_state_and_element(State::Tag, element);
             return start + name.len();
         }
     }
@@ -153,8 +158,8 @@ fn leading_tag_name(text: &str) -> &str {
     &text[..(0..bytes.len()).take_while(continues).count()]
 }
 
-fn advance_in_html_tag(context: &mut Context, text: &str) -> TransitionResult {
-    let start = leading_space_len(text);
+fn scan_attribute_name_or_tag_end(context: &mut Context, text: &str) -> TransitionResult {
+    let start = leading_whitespace_len(text);
     if start == text.len() {
         return Ok(start);
     }
@@ -163,9 +168,11 @@ fn advance_in_html_tag(context: &mut Context, text: &str) -> TransitionResult {
     if text[start..].starts_with('>') {
         *context = match element {
             Element::None | Element::Meta => Context::default(),
-            Element::Script => Context::from_state_and_element(State::Js, element),
-            Element::Style => Context::from_state_and_element(State::Css, element),
-            Element::Textarea | Element::Title => Context::from_state_and_element(State::Rcdata, element),
+            Element::Script => Context::from_parser_state_and_element(State::Js, element),
+            Element::Style => Context::from_parser_state_and_element(State::Css, element),
+            Element::Textarea | Element::Title => {
+                Context::from_parser_state_and_element(State::Rcdata, element)
+            }
         };
         return Ok(start + 1);
     }
@@ -184,7 +191,7 @@ fn advance_in_html_tag(context: &mut Context, text: &str) -> TransitionResult {
         (_, name) => attribute_content_type(name),
     };
     let state = if end == text.len() { State::AttrName } else { State::AfterName };
-    *context = Context { attr, ..Context::from_state_and_element(state, element) };
+    *context = Context { attr, ..Context::from_parser_state_and_element(state, element) };
     Ok(end)
 }
 
@@ -225,21 +232,21 @@ pub(super) fn attribute_content_type(name: &str) -> Attr {
     }
 }
 
-fn advance_around_equals_sign(context: &mut Context, text: &str) -> usize {
-    let start = leading_space_len(text);
+fn scan_attribute_equals_sign_or_quote(context: &mut Context, text: &str) -> usize {
+    let start = leading_whitespace_len(text);
     let (state, delim, len) = match (context.state, text[start..].chars().next()) {
         (_, None) => return start,
         (State::AfterName, Some('=')) => (State::BeforeValue, Delim::None, 1),
         (State::AfterName, _) => (State::Tag, Delim::None, 0),
-        (_, Some('"')) => (context.attr.state_at_value_start(), Delim::DoubleQuote, 1),
-        (_, Some('\'')) => (context.attr.state_at_value_start(), Delim::SingleQuote, 1),
-        _ => (context.attr.state_at_value_start(), Delim::SpaceOrTagEnd, 0),
+        (_, Some('"')) => (context.attr.parser_state_at_attribute_value(), Delim::DoubleQuote, 1),
+        (_, Some('\'')) => (context.attr.parser_state_at_attribute_value(), Delim::SingleQuote, 1),
+        _ => (context.attr.parser_state_at_attribute_value(), Delim::SpaceOrTagEnd, 0),
     };
     (context.state, context.delim) = (state, delim);
     start + len
 }
 
-pub(super) fn update_url_part(context: &mut Context, text: &str) {
+pub(super) fn track_url_query_or_fragment_start(context: &mut Context, text: &str) {
     if text.contains(['#', '?']) {
         context.url_part = UrlPart::QueryOrFrag;
     } else if context.url_part == UrlPart::None && !text.trim_ascii_start().is_empty() {
@@ -250,7 +257,7 @@ pub(super) fn update_url_part(context: &mut Context, text: &str) {
 /// Whether an end tag is ignored in `context`, as it is in the literals and comments of a script.
 pub(super) fn is_end_tag_ignored(context: &Context) -> bool {
     context.element == Element::Script
-        && (context.state.is_script_literal() || matches!(context.state, State::Comment(_)))
+        && (context.state.is_in_javascript_literal() || matches!(context.state, State::Comment(_)))
 }
 
 /// Returns the offset in `text` of the end tag of `context.element`, such as `</script>`.

@@ -1,4 +1,4 @@
-//! Context transitions in JavaScript.
+//! Tracks the escaping context of an HTML template through JavaScript code.
 
 use super::context::{Comment, Context, JsCtx, State};
 use super::markup::{TransitionResult, quoted_excerpt, starts_with_ignoring_case};
@@ -44,7 +44,7 @@ pub(super) fn is_js_mime_type(mime_type: &str) -> bool {
 
 /// Returns whether a `/` after the JavaScript `code` starts a regular expression or is a division.
 /// `code` must have no strings, comments or regular expressions.
-fn js_context_after(code: &str, before: JsCtx) -> JsCtx {
+fn js_slash_meaning_after(code: &str, before: JsCtx) -> JsCtx {
     let code = code.trim_end_matches(|c: char| c.is_whitespace() && c != '\u{85}' || c == '\u{feff}');
     let Some(last) = code.chars().next_back() else { return before };
     let expects_operand = match last {
@@ -57,9 +57,9 @@ fn js_context_after(code: &str, before: JsCtx) -> JsCtx {
     if expects_operand { JsCtx::Regexp } else { JsCtx::DivOp }
 }
 
-pub(super) fn advance_in_js_code(context: &mut Context, text: &str) -> TransitionResult {
+pub(super) fn advance_context_over_js_code(context: &mut Context, text: &str) -> TransitionResult {
     let offset = text.find(['"', '\'', '`', '/', '{', '}', '<', '-', '#']).unwrap_or(text.len());
-    context.js = js_context_after(&text[..offset], context.js);
+    context.js = js_slash_meaning_after(&text[..offset], context.js);
     let rest = &text[offset..];
 
     let comments = [
@@ -100,8 +100,9 @@ pub(super) fn advance_in_js_code(context: &mut Context, text: &str) -> Transitio
     Ok(offset + 1)
 }
 
-/// Advances the context in a JavaScript string, template literal or regular expression.
-pub(super) fn advance_in_js_literal(context: &mut Context, text: &str) -> TransitionResult {
+/// Advances the template's escaping context over a JavaScript string, template literal or regular
+/// expression.
+pub(super) fn advance_context_over_js_literal(context: &mut Context, text: &str) -> TransitionResult {
     let mut in_char_class = false;
     let mut chars = text.char_indices();
     while let Some((offset, c)) = chars.next() {

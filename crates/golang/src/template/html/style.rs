@@ -1,13 +1,14 @@
-//! Context transitions in CSS, and its escape sequences.
+//! Tracks the escaping context of an HTML template through CSS text, and decodes CSS escape
+//! sequences.
 
 use super::context::{Comment, Context, State};
-use super::markup::{TransitionResult, is_space, update_url_part};
+use super::markup::{TransitionResult, is_space, track_url_query_or_fragment_start};
 
 pub(super) fn is_css_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_') || !c.is_ascii()
 }
 
-pub(super) fn advance_in_css_code(context: &mut Context, text: &str) -> usize {
+pub(super) fn update_escape_context_in_css(context: &mut Context, text: &str) -> usize {
     for (offset, found) in text.match_indices(['(', '"', '\'', '/']) {
         let rest = &text[offset + 1..];
         let (state, rest) = match found {
@@ -32,9 +33,9 @@ fn ends_with_url_keyword(text: &str) -> bool {
     text[text.trim_end_matches(is_css_name_char).len()..].eq_ignore_ascii_case("url")
 }
 
-/// Advances the context in a CSS string or `url(…)`. Any string may be a URL, so the part of the
-/// URL is tracked.
-pub(super) fn advance_in_css_string(context: &mut Context, text: &str) -> TransitionResult {
+/// Updates the template's escaping context for text in a CSS string or `url(…)`. Any string may be
+/// a URL, so the context tracks which part of the URL has been reached.
+pub(super) fn update_escape_context_in_css_string(context: &mut Context, text: &str) -> TransitionResult {
     let state = context.state;
     let is_terminator = |c: char| match state {
         State::CssString(quote) | State::CssUrl(Some(quote)) => c == quote,
@@ -46,8 +47,8 @@ pub(super) fn advance_in_css_string(context: &mut Context, text: &str) -> Transi
     while let Some((offset, c)) = chars.next() {
         if is_terminator(c) {
             // As in Go, when a CSS string closes, only the text up to its last escape sequence
-            // updates the URL part.
-            update_url_part(context, &decode_css_escapes(&text[..after_escape]));
+            // determines which part of a URL the escaping context is in.
+            track_url_query_or_fragment_start(context, &decode_css_escapes(&text[..after_escape]));
             context.state = State::Css;
             return Ok(offset + 1);
         }
@@ -57,8 +58,8 @@ pub(super) fn advance_in_css_string(context: &mut Context, text: &str) -> Transi
         }
     }
 
-    update_url_part(context, &decode_css_escapes(&text[..after_escape]));
-    update_url_part(context, &decode_css_escapes(&text[after_escape..]));
+    track_url_query_or_fragment_start(context, &decode_css_escapes(&text[..after_escape]));
+    track_url_query_or_fragment_start(context, &decode_css_escapes(&text[after_escape..]));
     Ok(text.len())
 }
 

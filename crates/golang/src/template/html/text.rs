@@ -52,7 +52,7 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
         let state = context.state;
         let in_attribute = context.delim != Delim::None;
         let len = if in_attribute {
-            advance_in_attribute_value(context, &text[position..])?
+            advance_context_over_attribute_value(context, &text[position..])?
         } else {
             // Cache the offset of the element's end tag, and search again only once it has been
             // passed, so that a long script takes linear time.
@@ -75,7 +75,7 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
                 *context = Context::default();
                 continue;
             }
-            markup::advance_context(context, &text[position..end])?
+            markup::scan_to_next_html_context(context, &text[position..end])?
         };
 
         let mut piece = &text[position..position + len];
@@ -105,11 +105,13 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
             State::Comment(Comment::JsBlock) if piece.contains(script::LINE_ENDS) => out.push('\n'),
             State::Comment(Comment::JsBlock | Comment::CssBlock) => out.push(' '),
             State::Comment(_) => {}
-            _ if state.is_script_literal() => replace_angle_brackets(&mut out, piece, "\\x3C", |offset| {
-                ["<script", "</script", "<!--"]
-                    .iter()
-                    .any(|tag| starts_with_ignoring_case(&piece[offset..], tag))
-            }),
+            _ if state.is_in_javascript_literal() => {
+                replace_angle_brackets(&mut out, piece, "\\x3C", |offset| {
+                    ["<script", "</script", "<!--"]
+                        .iter()
+                        .any(|tag| starts_with_ignoring_case(&piece[offset..], tag))
+                })
+            }
             _ => out.push_str(piece),
         }
         position += len;
@@ -142,7 +144,7 @@ fn find_attribute_value_end(delim: Delim, text: &str) -> Option<(usize, usize)> 
     }
 }
 
-fn advance_in_attribute_value(context: &mut Context, text: &str) -> TransitionResult {
+fn advance_context_over_attribute_value(context: &mut Context, text: &str) -> TransitionResult {
     let end = find_attribute_value_end(context.delim, text);
     let value = end.map_or(text, |(end, _)| &text[..end]);
     if context.delim == Delim::SpaceOrTagEnd
@@ -155,14 +157,16 @@ fn advance_in_attribute_value(context: &mut Context, text: &str) -> TransitionRe
         let decoded = decode_character_references(text);
         let mut rest = decoded.as_str();
         while !rest.is_empty() {
-            rest = &rest[markup::advance_context(context, rest)?..];
+            rest = &rest[markup::scan_to_next_html_context(context, rest)?..];
         }
         return Ok(text.len());
     };
 
     let holds_data = context.attr == Attr::ScriptType && !script::is_js_mime_type(value);
-    *context =
-        Context::from_state_and_element(State::Tag, if holds_data { Element::None } else { context.element });
+    *context = Context::from_parser_state_and_element(
+        State::Tag,
+        if holds_data { Element::None } else { context.element },
+    );
     Ok(len)
 }
 
@@ -203,7 +207,8 @@ pub(super) fn strip_tags(html: &str) -> String {
     while !rest.is_empty() {
         if context.delim != Delim::None {
             let Some((_, len)) = find_attribute_value_end(context.delim, rest) else { break };
-            (context, rest) = (Context::from_state_and_element(State::Tag, context.element), &rest[len..]);
+            (context, rest) =
+                (Context::from_parser_state_and_element(State::Tag, context.element), &rest[len..]);
             continue;
         }
 
@@ -212,7 +217,7 @@ pub(super) fn strip_tags(html: &str) -> String {
             markup::find_end_tag(&context, rest)
                 .inspect(|_| context = Context::default())
                 .unwrap_or(rest.len())
-        } else if let Ok(len) = markup::advance_context(&mut context, rest) {
+        } else if let Ok(len) = markup::scan_to_next_html_context(&mut context, rest) {
             len
         } else {
             return out;

@@ -39,7 +39,7 @@ impl Generator {
 
     /// Calls the generator `part` a random number of times, from 1 to `max`, and concatenates the
     /// results.
-    fn concat_random_parts(&mut self, max: usize, part: impl Fn(&mut Self) -> String) -> String {
+    fn concat_random_snippets(&mut self, max: usize, part: impl Fn(&mut Self) -> String) -> String {
         (0..=self.random_below(max)).map(|_| part(self)).collect()
     }
 
@@ -105,14 +105,14 @@ impl Generator {
     }
 
     pub(super) fn random_printf(&mut self) -> String {
-        let format = self.concat_random_parts(2, |this| {
-            let flags = this.concat_random_parts(2, |this| this.pick_alternative("¦¦¦+¦-¦#¦ ¦0"));
+        let format = self.concat_random_snippets(2, |this| {
+            let flags = this.concat_random_snippets(2, |this| this.pick_alternative("¦¦¦+¦-¦#¦ ¦0"));
             let size = this.pick_alternative("¦¦¦¦7¦12¦.0¦.2¦9.3¦.¦*¦.*¦[1]¦[2]¦[3]¦[1]4¦[x]");
             format!("%{flags}{size}{}|", this.pick_alternative("v¦v¦s¦d¦f¦q¦x¦X¦b¦o¦O¦c¦U¦e¦E¦g¦G¦t¦T¦%¦z¦"))
         });
         // Replace the large numbers among the operands: as the width of a `*` verb, they could
         // exceed the output limit.
-        let operands = self.concat_random_parts(2, |this| {
+        let operands = self.concat_random_snippets(2, |this| {
             format!(" {}", this.random_operand().replace("$.F", "5").replace("$.At.Unix", "6"))
         });
         format!("{{{{printf {format:?}{operands}}}}}")
@@ -142,7 +142,7 @@ impl Generator {
     pub(super) fn random_time_action(&mut self) -> String {
         let depth = self.random_below(3);
         let time = self.random_time_expression(depth);
-        let layout = self.concat_random_parts(6, |this| {
+        let layout = self.concat_random_snippets(6, |this| {
             this.pick_alternative(LAYOUTS) + &this.pick_alternative(" ¦ ¦-¦:¦/")
         });
         match self.random_below(4) {
@@ -179,7 +179,7 @@ impl Generator {
         ];
         let (start, end) = wrappers[self.random_below(wrappers.len())];
         let leaf = |this: &mut Self| {
-            this.concat_random_parts(6, |this| {
+            this.concat_random_snippets(6, |this| {
                 if this.random_below(4) == 0 {
                     this.random_html_action()
                 } else {

@@ -8,7 +8,7 @@ use super::settings::Settings;
 use super::sts::Role;
 use super::{Keys, metadata, process};
 use crate::api::{Api, ApiError};
-use crate::auth::environment::first_non_empty;
+use crate::auth::environment::first_non_empty_string;
 
 /// The AWS profile properties that name a source of credentials. A profile can have at most one of
 /// them.
@@ -29,7 +29,7 @@ impl CredentialChain<'_> {
     /// Returns the AWS keys found by the credential chain or, if a role is configured, the keys
     /// from assuming that role with them.
     pub(super) async fn resolve_keys(&self) -> Result<Keys, ApiError> {
-        let keys = self.keys_before_assuming_role().await?;
+        let keys = self.resolve_aws_keys_before_assuming_role().await?;
         let account = self.settings.account;
         if account.role_arn.is_empty() {
             return Ok(keys);
@@ -41,7 +41,7 @@ impl CredentialChain<'_> {
         .await
     }
 
-    async fn keys_before_assuming_role(&self) -> Result<Keys, ApiError> {
+    async fn resolve_aws_keys_before_assuming_role(&self) -> Result<Keys, ApiError> {
         let settings = self.settings;
         if let Some((id, secret)) = &settings.account.keys {
             return Ok(Keys::new(id.expose(), secret.expose(), ""));
@@ -66,14 +66,15 @@ impl CredentialChain<'_> {
         }
 
         match settings.selected_profile_name() {
-            "" => self.container_or_instance_keys().await,
+            "" => self.fetch_container_or_instance_credentials().await,
             name => self.keys_from_profile(name).await,
         }
     }
 
     fn keys_from_environment(&self) -> Option<Keys> {
-        let either =
-            |names: [&str; 2]| first_non_empty(names.map(|name| self.settings.environment_variable(name)));
+        let either = |names: [&str; 2]| {
+            first_non_empty_string(names.map(|name| self.settings.environment_variable(name)))
+        };
         let id = either(["AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY"]);
         let secret = either(["AWS_SECRET_ACCESS_KEY", "AWS_SECRET_KEY"]);
         if id.is_empty() != secret.is_empty() {
@@ -83,11 +84,11 @@ impl CredentialChain<'_> {
         (!id.is_empty() && !secret.is_empty()).then(|| Keys::new(id, secret, token))
     }
 
-    async fn container_or_instance_keys(&self) -> Result<Keys, ApiError> {
-        if let Some(keys) = metadata::fetch_container_keys(self.api, self.settings).await? {
+    async fn fetch_container_or_instance_credentials(&self) -> Result<Keys, ApiError> {
+        if let Some(keys) = metadata::fetch_container_credentials(self.api, self.settings).await? {
             return Ok(keys);
         }
-        let keys = metadata::fetch_instance_keys(self.api, self.settings).await;
+        let keys = metadata::fetch_instance_role_credentials(self.api, self.settings).await;
         keys.map_err(|error| ApiError::from_message(format!("found no AWS credentials: {error}")))
     }
 
@@ -114,19 +115,19 @@ impl CredentialChain<'_> {
                 session_name: profile.get("role_session_name"),
                 duration_seconds: profile.get("duration_seconds"),
             };
-            if static_keys.is_none() && profile.is_set("web_identity_token_file") {
+            if static_keys.is_none() && profile.has_nonempty_property("web_identity_token_file") {
                 break self
                     .assume_role_with_web_identity(&role, profile.get("web_identity_token_file"))
                     .await?;
             }
 
-            roles.extend(profile.is_set("role_arn").then_some(role));
+            roles.extend(profile.has_nonempty_property("role_arn").then_some(role));
             match static_keys {
-                Some(keys) if is_source || !profile.is_set("source_profile") => break keys,
-                _ if profile.is_set("source_profile") => name = profile.get("source_profile"),
+                Some(keys) if is_source || !profile.has_nonempty_property("source_profile") => break keys,
+                _ if profile.has_nonempty_property("source_profile") => name = profile.get("source_profile"),
                 _ => {
                     break self
-                        .keys_from_external_source(profile, is_source)
+                        .fetch_profile_external_credentials(profile, is_source)
                         .await
                         .map_err(|e| error(e.to_string()))?;
                 }
@@ -140,7 +141,11 @@ impl CredentialChain<'_> {
     }
 
     /// Returns the keys of a profile that has neither static keys nor a source profile.
-    async fn keys_from_external_source(&self, profile: &Profile, is_source: bool) -> Result<Keys, ApiError> {
+    async fn fetch_profile_external_credentials(
+        &self,
+        profile: &Profile,
+        is_source: bool,
+    ) -> Result<Keys, ApiError> {
         let missing = |what: &str| ApiError::from_message(format!("credential_source needs {what}"));
         match profile.get("credential_source") {
             "" => {}
@@ -150,34 +155,37 @@ impl CredentialChain<'_> {
                     .ok_or_else(|| missing("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
             }
             "EcsContainer" => {
-                let keys = metadata::fetch_container_keys(self.api, self.settings).await?;
+                let keys = metadata::fetch_container_credentials(self.api, self.settings).await?;
                 return keys.ok_or_else(|| missing("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI or _FULL_URI"));
             }
-            "Ec2InstanceMetadata" => return metadata::fetch_instance_keys(self.api, self.settings).await,
+            "Ec2InstanceMetadata" => {
+                return metadata::fetch_instance_role_credentials(self.api, self.settings).await;
+            }
             _ => return Err(missing("the value EcsContainer, Ec2InstanceMetadata or Environment")),
         }
 
-        if let Some(key) = INTERACTIVE_PROPERTIES.into_iter().find(|key| profile.is_set(key)) {
+        if let Some(key) = INTERACTIVE_PROPERTIES.into_iter().find(|key| profile.has_nonempty_property(key)) {
             let hint = "use credential_process with `aws configure export-credentials`";
             return Err(ApiError::from_message(format!("{key} is not supported; {hint}")));
         }
         match profile.get("credential_process") {
             "" if is_source => Err(ApiError::from_message("it is a source_profile without credentials")),
-            "" => self.container_or_instance_keys().await,
-            command => process::keys_from_command(command).await,
+            "" => self.fetch_container_or_instance_credentials().await,
+            command => process::aws_keys_from_credential_process(command).await,
         }
     }
 }
 
 /// Validates a profile, and returns its static keys.
 fn validate_profile(profile: &Profile) -> Result<Option<Keys>, String> {
-    let sources: Vec<&str> = SOURCE_PROPERTIES.into_iter().filter(|key| profile.is_set(key)).collect();
+    let sources: Vec<&str> =
+        SOURCE_PROPERTIES.into_iter().filter(|key| profile.has_nonempty_property(key)).collect();
     match sources[..] {
         [_, _, ..] => return Err(format!("only one of {} can be set", sources.join(" and "))),
-        [key] if key != "credential_process" && !profile.is_set("role_arn") => {
+        [key] if key != "credential_process" && !profile.has_nonempty_property("role_arn") => {
             return Err(format!("{key} requires role_arn"));
         }
-        _ if profile.is_set("role_arn") && profile.is_set("mfa_serial") => {
+        _ if profile.has_nonempty_property("role_arn") && profile.has_nonempty_property("mfa_serial") => {
             return Err("mfa_serial is not supported".into());
         }
         _ => {}

@@ -26,7 +26,7 @@ const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fetches keys from the container credentials endpoint. Returns `None` if the environment names no
 /// such endpoint.
-pub(super) async fn fetch_container_keys(
+pub(super) async fn fetch_container_credentials(
     api: &Api,
     settings: &Settings<'_>,
 ) -> Result<Option<Keys>, ApiError> {
@@ -55,11 +55,11 @@ pub(super) async fn fetch_container_keys(
     // credentials.
     let secrets = [token.trim(), variable("CREDENTIALS_RELATIVE_URI")];
     let response = api
-        .metadata_client(TIMEOUT)
+        .cloud_metadata_client(TIMEOUT)
         .send_for_json(request)
         .await
         .map_err(|error| redact_error(&error, &secrets))?;
-    Keys::from_response(&response, "Token").map(Some)
+    Keys::from_credentials_response(&response, "Token").map(Some)
 }
 
 /// Fails unless `url` uses HTTPS or a local host, because credentials must not cross the network
@@ -81,14 +81,18 @@ pub(super) fn is_local_credentials_host(address: IpAddr) -> bool {
 }
 
 /// Fetches the keys of the instance role.
-pub(super) async fn fetch_instance_keys(api: &Api, settings: &Settings<'_>) -> Result<Keys, ApiError> {
-    let mut imds = Imds::open_session(api, settings).await?;
+pub(super) async fn fetch_instance_role_credentials(
+    api: &Api,
+    settings: &Settings<'_>,
+) -> Result<Keys, ApiError> {
+    let mut imds = Imds::open_imds_session(api, settings).await?;
     let roles = imds.fetch_metadata("iam/security-credentials/").await?;
     let role = roles.lines().next().ok_or_else(|| ApiError::from_message("the instance has no role"))?;
     let response = imds
         .fetch_metadata(&format!("iam/security-credentials/{}", percent_encode_role_name(role.trim())))
         .await?;
-    let mut keys = Keys::from_response(&parse_json_response(&imds.server, response.as_bytes())?, "Token")?;
+    let mut keys =
+        Keys::from_credentials_response(&parse_json_response(&imds.server, response.as_bytes())?, "Token")?;
     // While IMDS cannot renew keys, it returns expired ones, which AWS keeps accepting.
     keys.expiry = keys.expiry.filter(|expiry| *expiry > api.now_ms());
     Ok(keys)
@@ -104,7 +108,7 @@ fn percent_encode_role_name(role: &str) -> String {
 
 /// Fetches the region of the instance.
 pub(super) async fn fetch_instance_region(api: &Api, settings: &Settings<'_>) -> Result<String, ApiError> {
-    let region = Imds::open_session(api, settings).await?.fetch_metadata("placement/region").await?;
+    let region = Imds::open_imds_session(api, settings).await?.fetch_metadata("placement/region").await?;
     Ok(region.trim().to_owned())
 }
 
@@ -116,16 +120,16 @@ struct Imds {
 }
 
 impl Imds {
-    async fn open_session(api: &Api, settings: &Settings<'_>) -> Result<Self, ApiError> {
+    async fn open_imds_session(api: &Api, settings: &Settings<'_>) -> Result<Self, ApiError> {
         if settings.environment_variable("AWS_EC2_METADATA_DISABLED").eq_ignore_ascii_case("true") {
             return Err(ApiError::from_message(
                 "the instance metadata service is disabled by AWS_EC2_METADATA_DISABLED",
             ));
         }
 
-        let server = match settings.variable_or_property("ec2_metadata_service_endpoint") {
+        let server = match settings.env_variable_or_profile_property("ec2_metadata_service_endpoint") {
             "" if settings
-                .variable_or_property("ec2_metadata_service_endpoint_mode")
+                .env_variable_or_profile_property("ec2_metadata_service_endpoint_mode")
                 .eq_ignore_ascii_case("ipv6") =>
             {
                 IMDS_IPV6
@@ -136,14 +140,14 @@ impl Imds {
 
         let may_fall_back = !settings.is_enabled("ec2_metadata_v1_disabled");
         let timeout = if may_fall_back { TOKEN_TIMEOUT } else { TIMEOUT };
-        let token = match fetch_session_token(&api.metadata_client(timeout), server).await {
+        let token = match fetch_session_token(&api.cloud_metadata_client(timeout), server).await {
             Err(error) if may_fall_back && error.status() != Some(400) => {
                 tracing::warn!(%error, "got no session token from the instance metadata service; falling back to IMDSv1");
                 None
             }
             outcome => Some(outcome?),
         };
-        Ok(Self { api: api.metadata_client(TIMEOUT), server: server.to_owned(), token })
+        Ok(Self { api: api.cloud_metadata_client(TIMEOUT), server: server.to_owned(), token })
     }
 
     async fn fetch_metadata(&mut self, path: &str) -> Result<String, ApiError> {

@@ -17,7 +17,7 @@ impl Profile {
         self.0.get(key).map_or("", String::as_str)
     }
 
-    pub(super) fn is_set(&self, key: &str) -> bool {
+    pub(super) fn has_nonempty_property(&self, key: &str) -> bool {
         !self.get(key).is_empty()
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::Account;
 use super::profiles::{self, Profile};
 use crate::api::ApiError;
-use crate::auth::environment::first_non_empty;
+use crate::auth::environment::first_non_empty_string;
 
 /// The region prefix, domain and dual-stack domain of each AWS partition other than the standard
 /// one.
@@ -48,7 +48,7 @@ impl<'a> Settings<'a> {
     /// is no default one.
     pub(super) fn selected_profile_name(&self) -> &str {
         let default = if self.profiles.contains_key("default") { "default" } else { "" };
-        first_non_empty([
+        first_non_empty_string([
             &self.account.profile,
             self.environment_variable("AWS_PROFILE"),
             self.environment_variable("AWS_DEFAULT_PROFILE"),
@@ -61,33 +61,37 @@ impl<'a> Settings<'a> {
     }
 
     /// Returns the variable `AWS_<KEY>`, or else the property `key` of the selected profile.
-    pub(super) fn variable_or_property(&self, key: &str) -> &str {
+    pub(super) fn env_variable_or_profile_property(&self, key: &str) -> &str {
         let variable = self.environment_variable(&format!("AWS_{}", key.to_ascii_uppercase()));
-        first_non_empty([variable, self.section_property(self.selected_profile_name(), key)])
+        first_non_empty_string([variable, self.section_property(self.selected_profile_name(), key)])
     }
 
     pub(super) fn is_enabled(&self, key: &str) -> bool {
-        self.variable_or_property(key).eq_ignore_ascii_case("true")
+        self.env_variable_or_profile_property(key).eq_ignore_ascii_case("true")
     }
 
     /// Returns the region, or an empty string if none is set.
     pub(super) fn region(&self) -> &str {
-        let variables = first_non_empty([
+        let variables = first_non_empty_string([
             self.environment_variable("AWS_REGION"),
             self.environment_variable("AWS_DEFAULT_REGION"),
         ]);
-        first_non_empty([&self.account.region, variables, self.variable_or_property("region")])
+        first_non_empty_string([
+            &self.account.region,
+            variables,
+            self.env_variable_or_profile_property("region"),
+        ])
     }
 
     /// Returns the URL of `service`, without a trailing slash. `fips` overrides the setting
     /// `use_fips_endpoint`.
     pub(super) fn service_endpoint(&self, service: &str, region: &str, fips: Option<bool>) -> String {
-        let services = format!("services {}", self.variable_or_property("services"));
-        let configured = first_non_empty([
+        let services = format!("services {}", self.env_variable_or_profile_property("services"));
+        let configured = first_non_empty_string([
             self.environment_variable(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase())),
             self.environment_variable("AWS_ENDPOINT_URL"),
             self.section_property(&services, &format!("{service}.endpoint_url")),
-            self.variable_or_property("endpoint_url"),
+            self.env_variable_or_profile_property("endpoint_url"),
         ]);
         if !configured.is_empty() && !self.is_enabled("ignore_configured_endpoint_urls") {
             return configured.trim_end_matches('/').to_owned();

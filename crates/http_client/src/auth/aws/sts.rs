@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::chain::CredentialChain;
 use super::{Credentials, Keys};
 use crate::api::{ApiError, Request, encode_query};
-use crate::auth::environment::{first_non_empty, read_credentials_file};
+use crate::auth::environment::{first_non_empty_string, read_credentials_file};
 use crate::auth::token::redact_error;
 use crate::xml;
 
@@ -48,7 +48,7 @@ impl CredentialChain<'_> {
             ("Action", action),
             ("Version", "2011-06-15"),
             ("RoleArn", role.arn),
-            ("RoleSessionName", first_non_empty([role.session_name, "isobar"])),
+            ("RoleSessionName", first_non_empty_string([role.session_name, "isobar"])),
             ("DurationSeconds", if is_valid { role.duration_seconds } else { "" }),
             extra,
         ];
@@ -68,7 +68,7 @@ impl CredentialChain<'_> {
                 xml::parse(&String::from_utf8_lossy(&page.body)).map_err(ApiError::from_message)?;
             let mut results = response.as_object().into_iter().flatten();
             let credentials = results.find_map(|(_, result)| result.get("Credentials"));
-            Keys::from_response(credentials.unwrap_or(&Value::Null), "SessionToken")
+            Keys::from_credentials_response(credentials.unwrap_or(&Value::Null), "SessionToken")
         });
         keys.map_err(|e| {
             ApiError::from_message(format!(

@@ -1,7 +1,7 @@
 //! Tests of the credential chain against a loopback mock.
 
 use super::*;
-use crate::auth::mock::{Mock, parse_form, status_response};
+use crate::auth::mock::{Mock, parse_urlencoded_form_body, status_response};
 use crate::test_server::stalled_response;
 
 const KEYS: &str = "AWS_ACCESS_KEY_ID=ENV AWS_SECRET_ACCESS_KEY=s";
@@ -76,8 +76,8 @@ async fn mock_with_profiles() -> Mock {
     mock
 }
 
-fn test_account(mock: &Mock, variables: &str) -> Account {
-    Account { region: "r-1".into(), ..Account::new(&mock.environment_lookup(variables)) }
+fn mock_aws_account(mock: &Mock, variables: &str) -> Account {
+    Account { region: "r-1".into(), ..Account::new(&mock.mock_env_var_lookup(variables)) }
 }
 
 /// Returns the ID of the access key that the chain finds, or the error message.
@@ -104,17 +104,17 @@ async fn credential_sources_are_tried_in_aws_sdk_order() {
     let mut variables = String::new();
     for (added, expected) in sources {
         variables = format!("{variables} {added}");
-        assert_eq!(resolved_key_id(&mock, test_account(&mock, &variables)).await, expected);
+        assert_eq!(resolved_key_id(&mock, mock_aws_account(&mock, &variables)).await, expected);
     }
 
-    let profile = Account { profile: "static".into(), ..test_account(&mock, &variables) };
+    let profile = Account { profile: "static".into(), ..mock_aws_account(&mock, &variables) };
     assert_eq!(resolved_key_id(&mock, profile.clone()).await, "STATIC");
     let keys = Account { keys: Some((Secret::new("CONFIG"), Secret::new("s"))), ..profile };
     assert_eq!(
         resolved_key_id(&mock, Account { role_arn: "c".into(), external_id: "e".into(), ..keys }).await,
         "CONFIG>c"
     );
-    assert_eq!(parse_form(&mock.server.take_requests().pop().unwrap())["ExternalId"], "e");
+    assert_eq!(parse_urlencoded_form_body(&mock.server.take_requests().pop().unwrap())["ExternalId"], "e");
 }
 
 #[tokio::test]
@@ -134,14 +134,17 @@ async fn profiles_assume_their_roles() {
     ] {
         mock.server.take_requests();
         assert_eq!(
-            resolved_key_id(&mock, Account { profile: profile.into(), ..test_account(&mock, &variables) })
-                .await,
+            resolved_key_id(
+                &mock,
+                Account { profile: profile.into(), ..mock_aws_account(&mock, &variables) }
+            )
+            .await,
             expected
         );
     }
 
     let requests = mock.server.take_requests();
-    let first = parse_form(&requests[0]);
+    let first = parse_urlencoded_form_body(&requests[0]);
     assert_eq!(
         ["ExternalId", "RoleSessionName", "DurationSeconds"].map(|name| &*first[name]),
         ["x", "me", "7200"]
@@ -168,7 +171,7 @@ async fn an_unusable_source_never_falls_through_to_the_instance_role() {
         ("AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/none AWS_ROLE_ARN=w", "none: No such file"),
         ("AWS_EC2_METADATA_DISABLED=TRUE", "disabled by AWS_EC2_METADATA_DISABLED"),
     ] {
-        let error = resolved_key_id(&mock, test_account(&mock, variables)).await;
+        let error = resolved_key_id(&mock, mock_aws_account(&mock, variables)).await;
         assert!(error.contains(expected) && !error.contains("canary"), "{variables}: {error}");
     }
     assert_eq!(mock.server.take_requests().len(), 0);
@@ -178,7 +181,7 @@ async fn an_unusable_source_never_falls_through_to_the_instance_role() {
 async fn an_unreadable_config_file_is_skipped() {
     let mock = mock_with_profiles().await;
     assert_eq!(
-        resolved_key_id(&mock, test_account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static")).await,
+        resolved_key_id(&mock, mock_aws_account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static")).await,
         "STATIC"
     );
 }
@@ -190,10 +193,10 @@ async fn imdsv1_is_used_if_no_session_token_is_available() {
         let mock =
             Mock::start_with_overrides(move |request| (request.uri == "/latest/api/token").then(respond))
                 .await;
-        assert_eq!(resolved_key_id(&mock, test_account(&mock, "")).await, "INSTANCE", "{code}");
+        assert_eq!(resolved_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE", "{code}");
         if code != 0 {
             let error =
-                resolved_key_id(&mock, test_account(&mock, "AWS_EC2_METADATA_V1_DISABLED=true")).await;
+                resolved_key_id(&mock, mock_aws_account(&mock, "AWS_EC2_METADATA_V1_DISABLED=true")).await;
             assert!(error.contains(&format!("HTTP status {code}")), "{error}");
         }
     }
@@ -207,16 +210,16 @@ async fn instance_keys_are_fetched_when_imdsv2_is_required() {
         is_denied.then(|| status_response(401, ""))
     })
     .await;
-    assert_eq!(resolved_key_id(&mock, test_account(&mock, "")).await, "INSTANCE");
+    assert_eq!(resolved_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE");
 }
 
 #[tokio::test]
 async fn expired_keys_are_used_only_from_the_metadata_service() {
     let mock = mock_with_profiles().await;
     mock.clock.advance(Duration::from_secs(3600));
-    assert_eq!(resolved_key_id(&mock, test_account(&mock, "")).await, "INSTANCE");
+    assert_eq!(resolved_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE");
     assert!(
-        resolved_key_id(&mock, test_account(&mock, "AWS_PROFILE=role")).await.contains("expired already")
+        resolved_key_id(&mock, mock_aws_account(&mock, "AWS_PROFILE=role")).await.contains("expired already")
     );
 }
 
@@ -229,7 +232,7 @@ async fn the_container_token_is_sent_and_never_shown() {
     mock.write_file("token", "canary-token\n");
     let variables =
         "AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=$DIR/token";
-    let error = resolved_key_id(&mock, test_account(&mock, variables)).await;
+    let error = resolved_key_id(&mock, mock_aws_account(&mock, variables)).await;
     assert!(error.contains("403") && !error.contains("canary"), "{error}");
     assert_eq!(mock.server.take_requests()[0].header("authorization"), "canary-token");
     assert!(!metadata::is_local_credentials_host([192, 0, 2, 1].into()));
@@ -244,11 +247,11 @@ async fn the_region_comes_from_the_environment_the_profile_or_the_instance() {
         ("AWS_PROFILE=static", "profile-1"),
         ("", "imds-1"),
     ] {
-        let account = Account::new(&mock.environment_lookup(variables));
+        let account = Account::new(&mock.mock_env_var_lookup(variables));
         assert_eq!(account.discovery_credentials(&mock.api_client(), "ec2").await.unwrap().region, expected);
     }
     let sigv4 = Sigv4 {
-        account: Account::new(&mock.environment_lookup(KEYS)),
+        account: Account::new(&mock.mock_env_var_lookup(KEYS)),
         service: "aps".into(),
         fips_sts: None,
     };
@@ -301,7 +304,7 @@ async fn endpoints_follow_partitions_and_overrides() {
             "https://sns.r.amazonaws.com",
         ),
     ] {
-        let account = test_account(&mock, variables);
+        let account = mock_aws_account(&mock, variables);
         assert_eq!(Settings::load(&account).await.unwrap().service_endpoint(service, region, fips), expected);
     }
 }

@@ -8,7 +8,7 @@ use http::header::WWW_AUTHENTICATE;
 
 use super::AzureAd;
 use crate::api::{Api, ApiError, Request, encode_query};
-use crate::auth::environment::{first_non_empty, read_credentials_file};
+use crate::auth::environment::{first_non_empty_string, read_credentials_file};
 use crate::auth::token::{FORM_CONTENT_TYPE, Token, fetch_token};
 
 const IMDS: &str = "http://169.254.169.254";
@@ -26,7 +26,7 @@ pub(super) async fn request_managed_identity_token(
     api: &Api,
     client: &str,
 ) -> Result<Token, ApiError> {
-    let api = &api.metadata_client(TIMEOUT);
+    let api = &api.cloud_metadata_client(TIMEOUT);
     let variable = |name: &str| azure.environment.get(name);
     let resource = azure.scope.strip_suffix("/.default").unwrap_or(&azure.scope);
     let get = |url: &str, version: &str, identity: (&str, &str)| {
@@ -61,7 +61,7 @@ pub(super) async fn request_managed_identity_token(
         }
     } else if !msi_endpoint.is_empty() && !msi_secret.is_empty() {
         // Use the managed identity protocol of Azure Machine Learning.
-        let identity = ("clientid", first_non_empty([client, variable("DEFAULT_IDENTITY_CLIENT_ID")]));
+        let identity = ("clientid", first_non_empty_string([client, variable("DEFAULT_IDENTITY_CLIENT_ID")]));
         get(msi_endpoint, "2017-09-01", identity).with_header("secret", msi_secret)?
     } else if !msi_endpoint.is_empty() {
         require_system_identity("Cloud Shell")?;
@@ -71,12 +71,15 @@ pub(super) async fn request_managed_identity_token(
         || (pod_host.is_empty() && tokio::fs::try_exists(ARC_AGENT).await.unwrap_or(false))
     {
         require_system_identity("Azure Arc")?;
-        let request =
-            get(first_non_empty([endpoint, &format!("{ARC_SERVER}{TOKEN_PATH}")]), "2020-06-01", identity);
+        let request = get(
+            first_non_empty_string([endpoint, &format!("{ARC_SERVER}{TOKEN_PATH}")]),
+            "2020-06-01",
+            identity,
+        );
         return token_from_arc_challenge(api, request.with_header("metadata", "true")?, Path::new(ARC_KEYS))
             .await;
     } else {
-        let server = first_non_empty([pod_host, IMDS]).trim_end_matches('/');
+        let server = first_non_empty_string([pod_host, IMDS]).trim_end_matches('/');
         get(&format!("{server}{TOKEN_PATH}"), "2018-02-01", identity).with_header("metadata", "true")?
     };
 

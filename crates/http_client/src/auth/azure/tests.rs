@@ -5,14 +5,15 @@ use std::sync::OnceLock;
 use super::*;
 use crate::api::Request;
 use crate::auth::mock::{
-    Mock, encode_pem, parse_form, status_response, test_private_key_pem, test_public_key, verify_jwt,
+    Mock, encode_pem, parse_urlencoded_form_body, status_response, test_private_key_pem, test_public_key,
+    verify_jwt,
 };
 use crate::test_server::RecordedRequest;
 
 const IDS: &str = "AZURE_TENANT_ID=tenant AZURE_CLIENT_ID=client";
 const RESOURCE: &str = "resource=api%3A%2F%2Fmonitor%2F";
 
-async fn recorded_token_request(
+async fn fetch_token_and_capture_request(
     mock: &Mock,
     credential: Credential,
     variables: &str,
@@ -23,7 +24,7 @@ async fn recorded_token_request(
         tenant_id: String::new(),
         client_id: String::new(),
         credential,
-        environment: read_environment(&mock.environment_lookup(variables)),
+        environment: read_azure_environment_variables(&mock.mock_env_var_lookup(variables)),
     };
     let token = azure.access_token(&mock.api_client()).await.map_err(|error| error.to_string())?;
     let request = mock.server.take_requests().pop().unwrap();
@@ -32,11 +33,11 @@ async fn recorded_token_request(
 }
 
 #[tokio::test]
-async fn the_default_chain_follows_the_environment() {
+async fn default_azure_credential_is_selected_by_environment_variables() {
     let mock = Mock::start().await;
     mock.write_file("token", "jwt\n");
     let mut variables = IDS.to_owned();
-    let managed = recorded_token_request(&mock, Credential::Sdk, &variables).await.unwrap();
+    let managed = fetch_token_and_capture_request(&mock, Credential::Sdk, &variables).await.unwrap();
     assert!(managed.uri.ends_with(&format!("{RESOURCE}&client_id=client")), "{}", managed.uri);
 
     for (added, grant, field, value) in [
@@ -51,9 +52,9 @@ async fn the_default_chain_follows_the_environment() {
         ),
     ] {
         variables = format!("{variables} {added}");
-        let sent = recorded_token_request(&mock, Credential::Sdk, &variables).await.unwrap();
+        let sent = fetch_token_and_capture_request(&mock, Credential::Sdk, &variables).await.unwrap();
         assert_eq!(sent.uri, "/tenant/oauth2/v2.0/token");
-        let form = parse_form(&sent);
+        let form = parse_urlencoded_form_body(&sent);
         let fields = ["grant_type", "client_id", "scope", field].map(|name| &*form[name]);
         assert_eq!(fields, [grant, "client", "api://monitor//.default", value]);
     }
@@ -62,7 +63,10 @@ async fn the_default_chain_follows_the_environment() {
         [("AZURE_TOKEN_CREDENTIALS=dev", "not supported"), ("AZURE_CLIENT_SECRET=s", "no tenant")]
     {
         assert!(
-            recorded_token_request(&mock, Credential::Sdk, variables).await.unwrap_err().contains(expected)
+            fetch_token_and_capture_request(&mock, Credential::Sdk, variables)
+                .await
+                .unwrap_err()
+                .contains(expected)
         );
     }
 }
@@ -80,14 +84,16 @@ async fn managed_identity_protocol_depends_on_the_host_environment() {
         ("MSI_ENDPOINT=$URL/token MSI_SECRET=m", "/token?api-version=2017-09-01&", "secret", "m"),
         ("MSI_ENDPOINT=$URL/token", "/token", "metadata", "true"),
     ] {
-        let sent = recorded_token_request(&mock, Credential::ManagedIdentity, variables).await.unwrap();
+        let sent =
+            fetch_token_and_capture_request(&mock, Credential::ManagedIdentity, variables).await.unwrap();
         assert_eq!(sent.uri.clone() + &String::from_utf8_lossy(&sent.body), format!("{uri}{RESOURCE}"));
         assert_eq!(sent.header(header), value);
     }
 
-    let error = recorded_token_request(&mock, Credential::Sdk, &format!("{IDS} MSI_ENDPOINT=$URL/token"))
-        .await
-        .unwrap_err();
+    let error =
+        fetch_token_and_capture_request(&mock, Credential::Sdk, &format!("{IDS} MSI_ENDPOINT=$URL/token"))
+            .await
+            .unwrap_err();
     assert!(error.contains("Cloud Shell cannot select"), "{error}");
 }
 
@@ -132,24 +138,25 @@ async fn certificate_credential_sends_a_signed_assertion() {
     let files = ["$DIR/cert", "$DIR/key"].map(|file| mock.expand_placeholders(file).into()).to_vec();
     let certificate = Certificate { files, has_password: false, send_chain: true };
 
-    let sent =
-        recorded_token_request(&mock, Credential::Certificate(certificate.clone()), IDS).await.unwrap();
-    let (header, claims) = verify_jwt(&parse_form(&sent)["client_assertion"]);
+    let sent = fetch_token_and_capture_request(&mock, Credential::Certificate(certificate.clone()), IDS)
+        .await
+        .unwrap();
+    let (header, claims) = verify_jwt(&parse_urlencoded_form_body(&sent)["client_assertion"]);
     assert_eq!(header["x5t#S256"], URL_SAFE_NO_PAD.encode(digest(&SHA256, test_public_key())));
     assert_eq!(header["x5c"], json!([STANDARD.encode(test_public_key()), STANDARD.encode("issuer")]));
     assert_eq!((&claims["aud"], &claims["sub"]), (&json!(mock.server.url(&sent.uri)), &json!("client")));
 
     let protected = Credential::Certificate(Certificate { has_password: true, ..certificate });
-    assert!(recorded_token_request(&mock, protected, IDS).await.unwrap_err().ends_with(NO_PKCS12));
+    assert!(fetch_token_and_capture_request(&mock, protected, IDS).await.unwrap_err().ends_with(NO_PKCS12));
 }
 
 #[tokio::test]
 async fn an_error_that_repeats_the_secret_is_redacted() {
     let mock = Mock::start_with_overrides(|request| {
-        Some(status_response(401, format!("AADSTS7000215 {:?}", parse_form(request))))
+        Some(status_response(401, format!("AADSTS7000215 {:?}", parse_urlencoded_form_body(request))))
     })
     .await;
-    let error = recorded_token_request(&mock, Credential::Secret(Secret::new("canary-secret")), IDS)
+    let error = fetch_token_and_capture_request(&mock, Credential::Secret(Secret::new("canary-secret")), IDS)
         .await
         .unwrap_err();
     assert!(error.contains("AADSTS7000215") && !error.contains("canary"), "{error}");

@@ -10,14 +10,14 @@ use crate::auth::{azure, google};
 use crate::request_client::{CallError, OutboundRequest, RequestClient};
 use crate::test_server::{Server, redirect_response, text_response};
 
-fn client_with_provider(mock: &Mock, provider: Provider) -> RequestClient {
+fn client_with_cloud_auth_provider(mock: &Mock, provider: Provider) -> RequestClient {
     let http = HttpConfig { auth: provider.into_auth(&|_| None), ..HttpConfig::default() };
     RequestClient::new(&http, "test", mock.clock.clone())
 }
 
 fn aws_provider_with_role(mock: &Mock) -> Provider {
     let environment = mock
-        .environment_lookup("AWS_REGION=r AWS_ACCESS_KEY=USER AWS_SECRET_KEY=s AWS_ENDPOINT_URL_SNS=$URL");
+        .mock_env_var_lookup("AWS_REGION=r AWS_ACCESS_KEY=USER AWS_SECRET_KEY=s AWS_ENDPOINT_URL_SNS=$URL");
     let account = Account { role_arn: "role".into(), ..Account::new(&environment) };
     Provider::Aws(Sigv4 { account, service: "sns".into(), fips_sts: None })
 }
@@ -32,7 +32,7 @@ async fn post_samples(client: &RequestClient, url: String) -> Result<Vec<Secret>
         response_limit: 0,
         timeout: Duration::from_secs(60),
     };
-    client.deliver_request(request).await.map(|(_, secrets)| secrets)
+    client.send_request_ignoring_body_errors(request).await.map(|(_, secrets)| secrets)
 }
 
 #[tokio::test]
@@ -43,7 +43,7 @@ async fn nothing_is_sent_until_the_role_is_assumed() {
         down.load(Ordering::SeqCst).then(|| status_response(403, "AccessDenied"))
     })
     .await;
-    let client = client_with_provider(&mock, aws_provider_with_role(&mock));
+    let client = client_with_cloud_auth_provider(&mock, aws_provider_with_role(&mock));
     let url = mock.server.url("//write/");
 
     let error = post_samples(&client, url.clone()).await.unwrap_err();
@@ -80,9 +80,12 @@ async fn a_redirect_to_another_host_gets_no_credentials() {
         (request.uri == "/write").then(|| redirect_response(&location))
     })
     .await;
-    post_samples(&client_with_provider(&mock, aws_provider_with_role(&mock)), mock.server.url("/write"))
-        .await
-        .unwrap();
+    post_samples(
+        &client_with_cloud_auth_provider(&mock, aws_provider_with_role(&mock)),
+        mock.server.url("/write"),
+    )
+    .await
+    .unwrap();
     let request = &other.take_requests()[0];
     assert_eq!((request.header("authorization"), request.header("x-amz-security-token")), ("", ""));
 }
@@ -90,23 +93,26 @@ async fn a_redirect_to_another_host_gets_no_credentials() {
 #[tokio::test]
 async fn tokens_are_sent_as_bearer_tokens_and_cached() {
     let mock = Mock::start().await;
-    let look_up = mock.environment_lookup("GOOGLE_CLOUD_QUOTA_PROJECT=project");
-    let google =
-        GoogleIam { credentials_file: None, scope: "s", environment: google::read_environment(&look_up) };
+    let look_up = mock.mock_env_var_lookup("GOOGLE_CLOUD_QUOTA_PROJECT=project");
+    let google = GoogleIam {
+        credentials_file: None,
+        scope: "s",
+        environment: google::read_google_sdk_environment(&look_up),
+    };
     let azure = AzureAd {
         login: mock.server.url(""),
         scope: "s".into(),
         tenant_id: String::new(),
         client_id: String::new(),
         credential: azure::Credential::ManagedIdentity,
-        environment: azure::read_environment(&look_up),
+        environment: azure::read_azure_environment_variables(&look_up),
     };
 
     for (provider, token, project) in [
         (Provider::Google(google), "Bearer /computeMetadata/", "project"),
         (Provider::Azure(azure), "Bearer /metadata/", ""),
     ] {
-        let client = client_with_provider(&mock, provider);
+        let client = client_with_cloud_auth_provider(&mock, provider);
         for _ in 0..2 {
             post_samples(&client, mock.server.url("/write")).await.unwrap();
         }

@@ -1,7 +1,7 @@
 //! Tests of each kind of Google credentials against a loopback mock.
 
 use super::*;
-use crate::auth::mock::{Mock, parse_form, test_private_key_pem, verify_jwt};
+use crate::auth::mock::{Mock, parse_urlencoded_form_body, test_private_key_pem, verify_jwt};
 
 async fn fetch_token_and_project(
     mock: &Mock,
@@ -15,7 +15,7 @@ async fn fetch_token_and_project(
     let google = GoogleIam {
         credentials_file,
         scope: "write",
-        environment: read_environment(&mock.environment_lookup(variables)),
+        environment: read_google_sdk_environment(&mock.mock_env_var_lookup(variables)),
     };
     let token = google.access_token(&mock.api_client()).await;
     token.map(|(token, project)| format!("{}{project}", token.expose())).map_err(|error| error.to_string())
@@ -61,7 +61,8 @@ async fn service_account_credentials_send_a_signed_assertion() {
     });
 
     assert_eq!(fetch_token_and_project(&mock, Some(&file), "").await.unwrap(), "/token");
-    let (header, claims) = verify_jwt(&parse_form(&mock.server.take_requests()[0])["assertion"]);
+    let (header, claims) =
+        verify_jwt(&parse_urlencoded_form_body(&mock.server.take_requests()[0])["assertion"]);
     assert_eq!(header["kid"], "k");
     assert_eq!(
         claims,
@@ -85,7 +86,7 @@ async fn federated_tokens_are_exchanged_and_service_accounts_impersonated() {
     ] {
         file["credential_source"] = source;
         assert_eq!(fetch_token_and_project(&mock, Some(&file), "").await.unwrap(), "/token");
-        let form = parse_form(&mock.server.take_requests().pop().unwrap());
+        let form = parse_urlencoded_form_body(&mock.server.take_requests().pop().unwrap());
         assert_eq!(["subject_token", "audience", "scope"].map(|name| &*form[name]), ["jwt", "pool", "write"]);
     }
 

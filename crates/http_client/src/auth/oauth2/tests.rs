@@ -1,7 +1,9 @@
 //! Tests of the OAuth 2 grant types. Token caching and errors are tested in `client/tests.rs`.
 
 use super::*;
-use crate::auth::mock::{Mock, parse_form, status_response, test_private_key_pem, verify_jwt};
+use crate::auth::mock::{
+    Mock, parse_urlencoded_form_body, status_response, test_private_key_pem, verify_jwt,
+};
 use crate::config::TlsConfig;
 use crate::secret::Source;
 use crate::test_server::test_connection_context;
@@ -40,7 +42,7 @@ async fn the_jwt_bearer_grant_sends_a_signed_assertion() {
         "Bearer /token"
     );
     let request = &mock.server.take_requests()[0];
-    let form = parse_form(request);
+    let form = parse_urlencoded_form_body(request);
     assert_eq!(
         (&*form["grant_type"], &*form["scope"], request.header("authorization")),
         (JWT_BEARER, "a b", "")

@@ -8,7 +8,7 @@ use engine::distribute::{Part, Partial, RecordedGaps};
 use model::{ShardId, StepGrid};
 use promql::ast::{Expr, ExprKind};
 
-use super::{FanOut, FanOutResponse, NodeShards, merge_partials};
+use super::{FanOut, FanOutResponse, NodeShards, merge_partial_query_results};
 use crate::error::QueryError;
 use crate::federation::missing_regions::Warnings;
 use crate::federation::provenance::Provenance;
@@ -49,25 +49,29 @@ impl RegionMerger {
 
     /// Merges the `responses` for the subexpressions `parts` into one partial result, and records
     /// which regions had data.
-    pub(super) fn merge_responses(
+    pub(super) fn merge_region_responses(
         &self,
         parts: &[Part],
         responses: Vec<FanOutResponse>,
         context: &EvalContext,
     ) -> Result<Partial, QueryError> {
         if self.region_names.is_empty() {
-            return merge_partials(parts, responses, context, &context.budget);
+            return merge_partial_query_results(parts, responses, context, &context.budget);
         }
 
-        let mut merged = Partial::without_series(parts, &context.budget);
+        let mut merged = Partial::new_without_series(parts, &context.budget);
         for response in responses {
             let region = match &response {
                 FanOutResponse::Encoded(_, shard) => self.region_names.get_key_value(shard),
                 _ => None,
             };
-            let mut partial = merge_partials(parts, vec![response], context, &context.budget)?;
+            let mut partial = merge_partial_query_results(parts, vec![response], context, &context.budget)?;
             if let Some((shard, name)) = region {
-                partial.set_rank(if self.provenance.is_own_region(name) { 0 } else { shard.0 + 1 });
+                partial.set_series_merge_priority(if self.provenance.is_own_region(name) {
+                    0
+                } else {
+                    shard.0 + 1
+                });
                 if partial.has_matched_samples() {
                     self.provenance.record_region_with_data(name);
                 }
@@ -86,7 +90,7 @@ impl RegionMerger {
             return;
         };
         let in_many = if self.reads_ranges { gaps.in_many } else { gaps.in_some_newest };
-        self.provenance.set_recorded_gaps(RecordedGaps { in_many, ..gaps });
+        self.provenance.set_regions_missing_from_rules(RecordedGaps { in_many, ..gaps });
         if let Some(warnings) = self.warnings.as_ref().filter(|_| !in_many.is_empty()) {
             warnings.add_warning(PARTIAL_RECORDING);
         }

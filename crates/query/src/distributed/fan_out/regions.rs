@@ -28,9 +28,9 @@ pub(crate) fn reads_from_regions(reader: &dyn ShardReader) -> bool {
 }
 
 impl FanOut<'_> {
-    fn may_omit_from_result(&self, shards: &[ShardId]) -> bool {
+    fn may_omit_shards_from_result(&self, shards: &[ShardId]) -> bool {
         self.missing_regions.is_some_and(|missing_regions| {
-            self.reader.may_omit_shards(shards, missing_regions.is_partial_requested())
+            self.reader.may_omit_shards(shards, missing_regions.is_partial_response_requested())
         })
     }
 
@@ -53,7 +53,7 @@ impl FanOut<'_> {
         *remaining = remaining.saturating_sub(elapsed);
         drop(time_left);
 
-        let Some((lines, store_bytes)) = Warnings::split_off_trailer(response) else { return 0 };
+        let Some((lines, store_bytes)) = Warnings::split_off_warnings_trailer(response) else { return 0 };
         if let Some(warnings) = self.warnings {
             lines.lines().for_each(|line| warnings.add_warning(&format!("region {region}: {line}")));
         }
@@ -68,11 +68,14 @@ impl FanOut<'_> {
     pub(super) fn response_deadline(&self, shards: &[ShardId]) -> Instant {
         let now = Instant::now();
         let mut remaining = self.deadline.saturating_duration_since(now);
-        if self.may_omit_from_result(shards) {
+        if self.may_omit_shards_from_result(shards) {
             remaining -= (remaining / 5).min(MAX_RESERVED_TIME);
         }
         let Some(region) = super::region_name(self.reader, shards) else { return now + remaining };
-        if self.missing_regions.is_some_and(|missing_regions| missing_regions.is_dispensable(&region)) {
+        if self
+            .missing_regions
+            .is_some_and(|missing_regions| missing_regions.is_result_complete_without_region(&region))
+        {
             remaining = remaining.min(DISPENSABLE_WAIT);
         }
         now + self
@@ -92,7 +95,7 @@ impl FanOut<'_> {
                 reason: "the query's round trips took longer than the timeout".into(),
             });
         }
-        if self.may_omit_from_result(&shards) {
+        if self.may_omit_shards_from_result(&shards) {
             return Ok(RequestOutcome::Retry {
                 shards,
                 reason: "no response within the query's timeout".into(),
@@ -115,7 +118,9 @@ impl FanOut<'_> {
     ) -> Result<RequestOutcome, QueryError> {
         let Some(region) = super::region_name(self.reader, shards) else { return Err(failure.into()) };
         let message = format!("region {region} returned an error: {}", failure.message);
-        if let Some(missing_regions) = self.missing_regions.filter(|_| self.may_omit_from_result(shards)) {
+        if let Some(missing_regions) =
+            self.missing_regions.filter(|_| self.may_omit_shards_from_result(shards))
+        {
             missing_regions.record_missing_region(region, message);
             return Ok(RequestOutcome::Omitted);
         }
@@ -136,11 +141,11 @@ impl FanOut<'_> {
         if reads_from_regions(self.reader) {
             match timeout(STALL_THRESHOLD, &mut responses).await {
                 Ok(result) => return result,
-                Err(_) => self.account.set_stalled(true),
+                Err(_) => self.account.set_waiting_for_slow_region(true),
             }
         }
         let result = responses.await;
-        self.account.set_stalled(false);
+        self.account.set_waiting_for_slow_region(false);
         result
     }
 }

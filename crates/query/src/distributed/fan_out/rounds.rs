@@ -1,10 +1,10 @@
-//! The round trips of one distributed query. The small side of each join is fetched first; the last
-//! round trip fetches the results of the fragments, and the raw series of regions that replicate
-//! each other.
+//! The network round trips of one distributed query. The small side of each join is fetched first;
+//! the last round trip fetches the results of the pushed-down subexpressions, and the raw series of
+//! regions that replicate each other.
 
 use std::sync::Arc;
 
-use engine::distribute::{Part, Partial, Plan, Pushdown, plan_with_shared_selectors, run_parts};
+use engine::distribute::{Part, Partial, Plan, Pushdown, evaluate_pushdowns, plan_with_shared_selectors};
 use engine::{EvalContext, EvalResult};
 use model::{Failure, StepGrid};
 use promql::ast::Expr;
@@ -36,28 +36,33 @@ pub(super) struct Rounds<'r> {
 }
 
 impl Rounds<'_> {
-    /// Runs the query once with the given `pushdown`. Returns the result, or an error that calls
-    /// for less pushdown. Returns `None` if the shard map has changed.
-    pub(super) async fn run_with_pushdown(
+    /// Runs the query once, with `pushdown` limiting what other nodes evaluate. Returns the result,
+    /// or an error after which the query must be retried with less pushdown. Returns `None` if the
+    /// shard map has changed.
+    pub(super) async fn run_query_with_pushdown(
         &mut self,
         pushdown: Pushdown,
     ) -> Result<Option<Result<EvalResult, String>>, QueryError> {
-        let mut plan = self.build_plan(pushdown)?;
+        let mut plan = self.build_distributed_query_plan(pushdown)?;
         loop {
-            let Some(parts) = plan.broadcast_plans().next().map(|side| Arc::<[Part]>::from(side.parts()))
+            let Some(parts) = plan
+                .broadcast_join_operand_plans()
+                .next()
+                .map(|side| Arc::<[Part]>::from(side.pushed_down_subexpressions()))
             else {
                 break;
             };
-            let request = self.build_parts_request(&parts);
-            let responses = self.fan_out.gather_responses(&request, self.groups.clone(), &mut self.network);
+            let request = self.build_pushdown_request(&parts);
+            let responses =
+                self.fan_out.fan_out_and_collect_responses(&request, self.groups.clone(), &mut self.network);
             let Some(responses) = self.fan_out.await_with_stall_tracking(responses).await? else {
                 return Ok(None);
             };
 
             let regions = self.regions.clone();
-            let next_plan = self.run_in_root_pool(move |context| {
-                let merged = regions.merge_responses(&parts, responses, context)?;
-                Ok(plan.provide_broadcast_input(merged, context)?.then_some(plan))
+            let next_plan = self.run_on_query_compute_thread(move |context| {
+                let merged = regions.merge_region_responses(&parts, responses, context)?;
+                Ok(plan.evaluate_broadcast_join_operand(merged, context)?.then_some(plan))
             });
             let Some(next) = next_plan.await? else {
                 return Ok(Some(Err("failed to encode one side of a join".into())));
@@ -65,44 +70,50 @@ impl Rounds<'_> {
             plan = next;
         }
 
-        let raw =
-            (!self.replicated_groups.is_empty()).then(|| self.build_plan(Pushdown::Nothing)).transpose()?;
-        let pushed = self.build_parts_request(plan.parts());
-        let unpushed = self.build_parts_request(raw.as_ref().map_or(&[], Plan::parts));
+        let raw = (!self.replicated_groups.is_empty())
+            .then(|| self.build_distributed_query_plan(Pushdown::Nothing))
+            .transpose()?;
+        let pushed = self.build_pushdown_request(plan.pushed_down_subexpressions());
+        let unpushed =
+            self.build_pushdown_request(raw.as_ref().map_or(&[], Plan::pushed_down_subexpressions));
 
         let mut replica_network = NetworkStats::default();
         let both = futures::future::try_join(
-            self.fan_out.gather_responses(&pushed, self.groups.clone(), &mut self.network),
-            self.fan_out.gather_responses(&unpushed, self.replicated_groups.clone(), &mut replica_network),
+            self.fan_out.fan_out_and_collect_responses(&pushed, self.groups.clone(), &mut self.network),
+            self.fan_out.fan_out_and_collect_responses(
+                &unpushed,
+                self.replicated_groups.clone(),
+                &mut replica_network,
+            ),
         );
         let (Some(responses), Some(replica_responses)) = self.fan_out.await_with_stall_tracking(both).await?
         else {
             return Ok(None);
         };
-        self.network.add_traffic(replica_network);
+        self.network.add_network_traffic(replica_network);
 
         let replica_responses = raw.map(|raw| (raw, replica_responses));
         let regions = self.regions.clone();
         let (result, moved) = self
-            .run_in_root_pool(move |context| {
-                evaluate_root(plan, responses, replica_responses, &regions, context)
+            .run_on_query_compute_thread(move |context| {
+                merge_responses_and_finish_query(plan, responses, replica_responses, &regions, context)
             })
             .await?;
-        self.network.add_traffic(moved);
+        self.network.add_network_traffic(moved);
         Ok(Some(result))
     }
 
-    fn build_plan(&self, pushdown: Pushdown) -> Result<Plan, Failure> {
+    fn build_distributed_query_plan(&self, pushdown: Pushdown) -> Result<Plan, Failure> {
         Ok(plan_with_shared_selectors(self.expr, self.grid, self.context, pushdown, &|matchers| {
-            self.global_metrics.is_any_selected_by(matchers)
+            self.global_metrics.may_select_global_rule_metric(matchers)
         })?)
     }
 
-    fn build_parts_request(&self, parts: &[Part]) -> FanOutRequest {
+    fn build_pushdown_request(&self, parts: &[Part]) -> FanOutRequest {
         FanOutRequest::Parts { parts: parts.into(), context: self.context.clone() }
     }
 
-    async fn run_in_root_pool<T: Send + 'static>(
+    async fn run_on_query_compute_thread<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&EvalContext) -> Result<T, QueryError> + Send + 'static,
     ) -> Result<T, QueryError> {
@@ -118,7 +129,7 @@ impl Rounds<'_> {
 
 /// Merges the responses and evaluates the part of the query that was not pushed down. Returns the
 /// result or an evaluation error, and statistics on the raw series that were transferred.
-fn evaluate_root(
+fn merge_responses_and_finish_query(
     plan: Plan,
     responses: Vec<FanOutResponse>,
     replica_responses: Option<(Plan, Vec<FanOutResponse>)>,
@@ -130,16 +141,19 @@ fn evaluate_root(
         NetworkStats { moved_series, moved_bytes, ..NetworkStats::default() }
     };
 
-    let mut merged = regions.merge_responses(plan.parts(), responses, context)?;
+    let mut merged = regions.merge_region_responses(plan.pushed_down_subexpressions(), responses, context)?;
     let mut moved = transfer_stats(&merged);
     if let Some((raw, responses)) = replica_responses {
         // The raw series of regions that replicate each other are deduplicated, and then evaluated
         // like one additional region.
-        let mut series = regions.merge_responses(raw.parts(), responses, context)?;
+        let mut series =
+            regions.merge_region_responses(raw.pushed_down_subexpressions(), responses, context)?;
         series.merge_duplicate_series(replicas::merge_replica_samples);
-        moved.add_traffic(transfer_stats(&series));
-        let source = raw.raw_series_source(series).map_err(Failure::from)?;
-        merged.merge(run_parts(plan.parts(), &source, context, 0)?).map_err(Failure::from)?;
+        moved.add_network_traffic(transfer_stats(&series));
+        let source = raw.merged_raw_series_source(series).map_err(Failure::from)?;
+        merged
+            .merge(evaluate_pushdowns(plan.pushed_down_subexpressions(), &source, context, 0)?)
+            .map_err(Failure::from)?;
     }
 
     if let Some(error) = merged.error() {

@@ -83,7 +83,7 @@ pub(super) fn format_selector(matchers: &[Matcher]) -> String {
     let format_matcher = |matcher: &Matcher| {
         let name = matcher.name();
         let name = if is_legacy_label_name(name) { name.to_owned() } else { golang::quote(name) };
-        format!("{name}{}{}", matcher.op().as_str(), golang::quote(matcher.value()))
+        format!("{name}{}{}", matcher.match_op().as_str(), golang::quote(matcher.value()))
     };
     format!("{{{}}}", matchers.iter().map(format_matcher).collect::<Vec<_>>().join(","))
 }

@@ -70,9 +70,9 @@ impl Session<'_> {
         fields
     }
 
-    fn stored_to_visible_labels(&self, stored: &BTreeMap<String, String>) -> Result<Labels, Failure> {
+    fn stored_to_query_result_labels(&self, stored: &BTreeMap<String, String>) -> Result<Labels, Failure> {
         let labels = Labels::from_pairs(stored).map_err(invalid_response_error)?;
-        Ok(self.profile.without_replica_labels(&self.profile.external.add_to_labels(labels)))
+        Ok(self.profile.without_replica_labels(&self.profile.external.add_missing_external_labels(labels)))
     }
 
     /// Fetches the stored label names of the series of `selectors`.
@@ -82,7 +82,11 @@ impl Session<'_> {
         range: TimeRange,
     ) -> Result<Vec<String>, Failure> {
         Ok(self
-            .call_api(Method::POST, "/api/v1/labels", self.series_selection_params(selectors, range))
+            .call_prometheus_api(
+                Method::POST,
+                "/api/v1/labels",
+                self.series_selection_params(selectors, range),
+            )
             .await?
             .data)
     }
@@ -92,16 +96,21 @@ impl Session<'_> {
         matchers: &[Matcher],
         range: TimeRange,
     ) -> Result<Vec<Labels>, Failure> {
-        let fields = self.series_selection_params(&self.profile.external.exact_selectors(matchers), range);
-        let parsed =
-            self.call_api::<Vec<BTreeMap<String, String>>>(Method::POST, "/api/v1/series", fields).await?;
-        parsed.data.iter().map(|stored| self.stored_to_visible_labels(stored)).collect()
+        let fields = self
+            .series_selection_params(&self.profile.external.translate_to_exact_selectors(matchers), range);
+        let parsed = self
+            .call_prometheus_api::<Vec<BTreeMap<String, String>>>(Method::POST, "/api/v1/series", fields)
+            .await?;
+        parsed.data.iter().map(|stored| self.stored_to_query_result_labels(stored)).collect()
     }
 
     pub(super) async fn fetch_label_names(&self, request: &SelectRequest) -> Result<Vec<String>, Failure> {
         let external = &self.profile.external;
         let mut names = self
-            .fetch_stored_label_names(&external.exact_selectors(&request.matchers), request.range)
+            .fetch_stored_label_names(
+                &external.translate_to_exact_selectors(&request.matchers),
+                request.range,
+            )
             .await?;
         if !names.is_empty() {
             names.extend(external.iter().map(|(name, _)| name.to_owned()));
@@ -125,10 +134,10 @@ impl Session<'_> {
         }
 
         let external = &self.profile.external;
-        let mut selectors = external.exact_selectors(&request.matchers);
+        let mut selectors = external.translate_to_exact_selectors(&request.matchers);
         let path = format!("/api/v1/label/{}/values", escape_label_name_for_path(name));
         let fields = self.series_selection_params(&selectors, request.range);
-        let mut values: Vec<String> = self.call_api(Method::GET, &path, fields).await?.data;
+        let mut values: Vec<String> = self.call_prometheus_api(Method::GET, &path, fields).await?.data;
 
         if let Some((_, value)) = external.iter().find(|(external, _)| *external == name) {
             selectors.iter_mut().for_each(|selector| selector.push(Matcher::equal(name, "")));
@@ -144,10 +153,17 @@ impl Session<'_> {
         request: &SelectRequest,
     ) -> Result<Vec<SeriesExemplars>, Failure> {
         let mut fields = self.series_selection_params(&[], request.range);
-        fields.push(("query", format_selector(&self.profile.external.superset_selector(&request.matchers))));
+        fields.push((
+            "query",
+            format_selector(&self.profile.external.translate_to_superset_selector(&request.matchers)),
+        ));
         // VictoriaMetrics has no exemplars, and returns null.
         let parsed = self
-            .call_api::<Option<Vec<ExemplarsJson>>>(Method::POST, "/api/v1/query_exemplars", fields)
+            .call_prometheus_api::<Option<Vec<ExemplarsJson>>>(
+                Method::POST,
+                "/api/v1/query_exemplars",
+                fields,
+            )
             .await?;
 
         let convert = |exemplar: ExemplarJson| -> Result<Exemplar, Failure> {
@@ -156,7 +172,7 @@ impl Session<'_> {
         };
         let mut matching = Vec::new();
         for ExemplarsJson { series, exemplars } in parsed.data.into_iter().flatten() {
-            let labels = self.stored_to_visible_labels(&series)?;
+            let labels = self.stored_to_query_result_labels(&series)?;
             if labels_match_all(&request.matchers, &labels) {
                 let exemplars = exemplars.into_iter().map(convert).collect::<Result<_, _>>()?;
                 matching.push(SeriesExemplars { labels, exemplars });
@@ -168,7 +184,7 @@ impl Session<'_> {
     pub(super) async fn fetch_metadata(&self, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
         let fields = Vec::from_iter(family.map(|family| ("metric", family.to_owned())));
         let families: BTreeMap<String, Vec<MetadataJson>> =
-            self.call_api(Method::GET, "/api/v1/metadata", fields).await?.data;
+            self.call_prometheus_api(Method::GET, "/api/v1/metadata", fields).await?.data;
 
         let metadata = families.into_iter().flat_map(|(family, entries)| {
             entries.into_iter().map(move |MetadataJson { kind, help, unit }| {

@@ -60,6 +60,6 @@ async fn wait_for_slower_replica(server: &Server, tenant: &TenantId, started: In
 }
 
 async fn responds_to_probe(server: &Server, tenant: &TenantId) -> bool {
-    let status = timeout(server.link.config.hedge_after, server.link.probe_status(tenant)).await;
+    let status = timeout(server.link.config.hedge_after, server.link.probe_region_endpoints(tenant)).await;
     status.is_ok_and(|status| status.endpoints.iter().any(|(_, outcome)| outcome.is_ok()))
 }

@@ -92,7 +92,7 @@ fn parse_simple_aggregation(text: &str) -> Option<SimpleAggregation> {
         && selector
             .matchers
             .iter()
-            .any(|matcher| matcher.name() == METRIC_NAME && matcher.op() == MatchOp::Equal)
+            .any(|matcher| matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal)
         && selector.modifiers.at.is_none()
         && selector.modifiers.offset_expr.is_none()
         && selector.extended == Extended::None;
@@ -129,7 +129,7 @@ impl SimpleAggregation {
     /// Returns the subset of `labels` that the aggregation keeps in its groups.
     fn group_labels(&self, labels: &Labels) -> Labels {
         let Aggregate { grouping, without, .. } = &self.aggregate;
-        labels.filter_by_name(|name| grouping.iter().any(|listed| listed == name) != *without)
+        labels.filter_labels_by_name(|name| grouping.iter().any(|listed| listed == name) != *without)
     }
 }
 
@@ -151,7 +151,7 @@ fn to_group_values(
 
     for (time, value) in floats {
         let step = usize::try_from(time.saturating_sub(grid.start) / grid.step).ok();
-        let step = step.filter(|step| *step < grid.count && grid.time_at(*step) == time);
+        let step = step.filter(|step| *step < grid.count && grid.time_at_step(*step) == time);
         let step =
             step.ok_or_else(|| inexact_pushdown_error("the store has aligned the query to other steps"))?;
         if op == AggregateOp::Avg && value.is_infinite() {
@@ -172,7 +172,8 @@ impl Store {
         label: Option<&(String, String)>,
         context: &EvalContext,
     ) -> Result<Option<Vec<GroupValues>>, Failure> {
-        let (Some(mut simple), Some((name, region))) = (parse_simple_aggregation(part.text()), label) else {
+        let (Some(mut simple), Some((name, region))) = (parse_simple_aggregation(part.promql_text()), label)
+        else {
             return Ok(None);
         };
 
@@ -197,8 +198,8 @@ impl Store {
         }
 
         simple.selector.matchers.retain(|matcher| matcher.name() != name);
-        let outcome = self.read_from_servers(&context.tenant, &context.budget, async |session| {
-            session.evaluate_aggregation(&simple, part.grid(), context.lookback_ms).await
+        let outcome = self.read_from_all_store_replicas(&context.tenant, &context.budget, async |session| {
+            session.evaluate_aggregation(&simple, part.step_grid(), context.lookback_ms).await
         });
         let mut groups = match outcome {
             Err(failure) if is_query_rejection(&failure) => {
@@ -244,12 +245,13 @@ impl Session<'_> {
         }
 
         let mut groups = Vec::new();
-        for matchers in profile.external.exact_selectors(&simple.selector.matchers) {
+        for matchers in profile.external.translate_to_exact_selectors(&simple.selector.matchers) {
             for group in self
                 .query_aggregation_groups(simple.to_promql(&matchers), simple.aggregate.op, grid, lookback_ms)
                 .await?
             {
-                let labels = profile.without_replica_labels(&profile.external.add_to_labels(group.labels));
+                let labels = profile
+                    .without_replica_labels(&profile.external.add_missing_external_labels(group.labels));
                 groups.push(GroupValues { labels, ..group });
             }
         }
@@ -293,7 +295,7 @@ impl Session<'_> {
             return Ok(is_compatible);
         }
 
-        let second = StepGrid::instant(self.server.link.context.clock.now_ms() / 1_000 * 1_000);
+        let second = StepGrid::for_instant_query(self.server.link.context.clock.now_ms() / 1_000 * 1_000);
         let groups = self
             .query_aggregation_groups(ENGINE_PROBE_QUERY.to_owned(), AggregateOp::Sum, second, 1_000)
             .await?;
@@ -333,7 +335,7 @@ mod tests {
 
     #[test]
     fn misaligned_steps_and_overflowing_averages_are_rejected() {
-        let grid = StepGrid::range(1_500, 3_500, 2_000);
+        let grid = StepGrid::for_range_query(1_500, 3_500, 2_000);
         let read = |op, point| to_group_values(&Labels::empty(), std::iter::once(point), op, grid);
 
         assert_eq!(read(AggregateOp::Sum, (3_500, 7.0)).unwrap().values, [None, Some(7.0)]);

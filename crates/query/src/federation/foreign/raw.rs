@@ -13,7 +13,7 @@ use model::seam::{SelectRequest, SeriesData, SeriesIter};
 use model::{Code, Failure, Labels, LabelsBuilder, Matcher, StepGrid, TimeRange};
 
 use super::json::{format_selector, invalid_response_error};
-use super::replica_label::split_by_replica_label;
+use super::replica_label::split_read_by_replica_label;
 use super::session::{Params, Session};
 use crate::StoreKind;
 use crate::federation::download::{MemoryCharge, TRUNCATED};
@@ -102,16 +102,16 @@ impl Session<'_> {
     /// Selects series by remote read, which preserves staleness markers and native histograms.
     pub(super) async fn select_by_remote_read(&self, request: &SelectRequest) -> Result<Selection, Failure> {
         if self.profile.has_remote_read {
-            return self.select_with_remote_store(request).await;
+            return self.select_by_chained_remote_read(request).await;
         }
 
-        let matchers = self.profile.external.superset_selector(&request.matchers);
+        let matchers = self.profile.external.translate_to_superset_selector(&request.matchers);
         let mut selected = Vec::new();
         let mut charge = MemoryCharge::new(self.budget);
-        for read in split_by_replica_label(&matchers, &self.profile.replica) {
+        for read in split_read_by_replica_label(&matchers, &self.profile.replica) {
             for mut series in self.remote_read_series(&read.matchers, request.range, &mut charge).await? {
                 series.set_labels(
-                    self.profile.without_replica_labels(&read.strip_added_labels(series.labels())),
+                    self.profile.without_replica_labels(&read.strip_added_replica_labels(series.labels())),
                 );
                 if labels_match_all(&request.matchers, series.labels()) {
                     selected.push(series);
@@ -122,22 +122,22 @@ impl Session<'_> {
     }
 
     /// Selects series by remote read from a Prometheus that has `remote_read` configured itself.
-    async fn select_with_remote_store(&self, request: &SelectRequest) -> Result<Selection, Failure> {
+    async fn select_by_chained_remote_read(&self, request: &SelectRequest) -> Result<Selection, Failure> {
         // Matchers on the replica label are removed: Prometheus would pass them to its remote
         // store, and get the series of all replicas.
         let mut matchers = request.matchers.clone();
         matchers.retain(|matcher| self.profile.replica.get(matcher.name()).is_none());
-        let matchers = self.profile.external.superset_selector(&matchers);
+        let matchers = self.profile.external.translate_to_superset_selector(&matchers);
 
         let mut charge = MemoryCharge::new(self.budget);
         let returned = self.remote_read_series(&matchers, request.range, &mut charge).await?;
-        // Fetch the stored labels after the remote read, so that they include every series that was
-        // returned.
+        // Fetch the label sets as the server stores them only after the remote read, so that they
+        // cover every series that it returned.
         let stored = self.fetch_stored_labels(&matchers, request.range).await?;
 
         let mut selected = Vec::new();
         for mut series in returned {
-            if let Some(labels) = stored.resolve_returned_labels(series.labels(), &request.matchers)? {
+            if let Some(labels) = stored.restore_stored_labels(series.labels(), &request.matchers)? {
                 series.set_labels(labels);
                 selected.push(series);
             }
@@ -201,7 +201,7 @@ impl Session<'_> {
         let mut transient = MemoryCharge::new(self.budget);
         let declared_bytes = model::varint::read(body).map_or(0, |(length, _)| length as u32 as usize);
         let limit = self.server.link.context.max_response_bytes;
-        transient.charge_bytes(2 * declared_bytes.min(limit))?;
+        transient.charge_bytes_to_query_budget(2 * declared_bytes.min(limit))?;
 
         let batch = remote_read::decode_response(body, limit).map_err(invalid_response_error)?.batch;
         let mut builder = LabelsBuilder::new();
@@ -209,7 +209,7 @@ impl Session<'_> {
         for series in &batch.series {
             let labels = batch.series_labels(series, &mut builder).map_err(invalid_response_error)?;
             let data = SeriesData { labels, ..formats::import::samples_from_batch(&batch, series, range) };
-            charge.charge_bytes(formats::import::estimate_memory_bytes(&data))?;
+            charge.charge_bytes_to_query_budget(formats::import::estimate_memory_bytes(&data))?;
             parsed.push(RawSeries::Samples(data));
         }
         Ok(parsed)
@@ -226,7 +226,7 @@ impl Session<'_> {
         matchers.push(Matcher::equal(ABSENT_LABEL, "1"));
         self.evaluate_query(
             format_range_selector(&matchers, range),
-            StepGrid::instant(range.until),
+            StepGrid::for_instant_query(range.until),
             Vec::new(),
         )
         .await?;
@@ -239,11 +239,11 @@ impl Session<'_> {
         request: &SelectRequest,
     ) -> Result<Selection, Failure> {
         let (series, charge) = self.query_samples(request).await?;
-        Ok(self.selection_without_replica_labels(series, charge))
+        Ok(self.strip_replica_labels_from_series(series, charge))
     }
 
     /// Returns the parameters that make Thanos return each replica separately.
-    pub(super) fn no_dedup_params(&self) -> Params {
+    pub(super) fn params_disabling_thanos_dedup(&self) -> Params {
         let has_replicas = !self.profile.replica_label_names.is_empty();
         Vec::from_iter(has_replicas.then(|| ("dedup", "false".to_owned())))
     }
@@ -255,7 +255,11 @@ impl Session<'_> {
     ) -> Result<(Vec<SeriesData>, MemoryCharge), Failure> {
         let query = format_range_selector(&request.matchers, request.range);
         let parsed = self
-            .evaluate_query(query, StepGrid::instant(request.range.until), self.no_dedup_params())
+            .evaluate_query(
+                query,
+                StepGrid::for_instant_query(request.range.until),
+                self.params_disabling_thanos_dedup(),
+            )
             .await?;
 
         let mut results = Vec::with_capacity(parsed.data.result.len());
@@ -285,7 +289,7 @@ impl Session<'_> {
 
     /// Removes the replica labels from `replica_series`, so that the series of different replicas
     /// are merged. The replica whose name sorts first is preferred.
-    pub(super) fn selection_without_replica_labels(
+    pub(super) fn strip_replica_labels_from_series(
         &self,
         mut replica_series: Vec<SeriesData>,
         charge: MemoryCharge,
@@ -313,7 +317,7 @@ fn format_range_selector(matchers: &[Matcher], range: TimeRange) -> String {
 fn parse_streamed_response(mut body: &[u8], charge: &mut MemoryCharge) -> Result<Vec<RawSeries>, Failure> {
     let mut parsed = Vec::new();
     while let Some((frame, length)) = remote_read::read_frame(body).map_err(invalid_response_error)? {
-        charge.charge_bytes(length + frame.len() * size_of::<RawSeries>())?;
+        charge.charge_bytes_to_query_budget(length + frame.len() * size_of::<RawSeries>())?;
         body = &body[length..];
         for mut series in frame {
             match parsed.last_mut() {

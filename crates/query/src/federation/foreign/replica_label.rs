@@ -24,20 +24,20 @@ pub(super) struct ReplicaRead {
 }
 
 impl ReplicaRead {
-    pub(super) fn strip_added_labels(&self, labels: &Labels) -> Labels {
-        remove_equal_labels(labels, &self.added)
+    pub(super) fn strip_added_replica_labels(&self, labels: &Labels) -> Labels {
+        remove_labels_with_same_value(labels, &self.added)
     }
 }
 
 /// Returns `labels` without those that `added` has with the same value.
-fn remove_equal_labels(labels: &Labels, added: &Labels) -> Labels {
-    labels.filter_by_name(|name| added.get(name).is_none_or(|value| labels.get(name) != Some(value)))
+fn remove_labels_with_same_value(labels: &Labels, added: &Labels) -> Labels {
+    labels.filter_labels_by_name(|name| added.get(name).is_none_or(|value| labels.get(name) != Some(value)))
 }
 
 /// Splits `matchers` into remote read requests that together return each selected series exactly
 /// once, and possibly other series. `replica` holds the server's external labels that name the
 /// replica.
-pub(super) fn split_by_replica_label(matchers: &[Matcher], replica: &Labels) -> Vec<ReplicaRead> {
+pub(super) fn split_read_by_replica_label(matchers: &[Matcher], replica: &Labels) -> Vec<ReplicaRead> {
     let mut reads = vec![ReplicaRead { matchers: matchers.to_vec(), added: Labels::empty() }];
     for (name, value) in replica.iter() {
         let selects_absent = matchers.iter().all(|matcher| matcher.name() != name || matcher.matches_empty());
@@ -52,7 +52,7 @@ pub(super) fn split_by_replica_label(matchers: &[Matcher], replica: &Labels) -> 
             // Prometheus interprets an equality matcher on its own external label as selecting the
             // series without that label, so such a matcher is removed.
             read.matchers.retain(|matcher| {
-                (matcher.name(), matcher.op(), matcher.value()) != (name, MatchOp::Equal, value)
+                (matcher.name(), matcher.match_op(), matcher.value()) != (name, MatchOp::Equal, value)
             });
             read.matchers.extend(Matcher::new(name, MatchOp::NotEqual, ""));
             reads.push(read);
@@ -74,21 +74,21 @@ impl StoredLabels {
         let added = ExternalLabels(Some(replica.clone()));
         let mut by_returned = BTreeMap::<_, BTreeSet<_>>::new();
         for labels in series {
-            by_returned.entry(added.add_to_labels(labels.clone())).or_default().insert(labels);
+            by_returned.entry(added.add_missing_external_labels(labels.clone())).or_default().insert(labels);
         }
         Self { replica: replica.clone(), by_returned }
     }
 
     /// Returns the stored labels of a series that remote read `returned`, if `matchers` select it.
     /// Fails if two stored series produce the returned labels.
-    pub(super) fn resolve_returned_labels(
+    pub(super) fn restore_stored_labels(
         &self,
         returned: &Labels,
         matchers: &[Matcher],
     ) -> Result<Option<Labels>, Failure> {
         let is_selected = |labels: &Labels| labels_match_all(matchers, labels);
         let Some(stored) = self.by_returned.get(returned) else {
-            return Ok(Some(remove_equal_labels(returned, &self.replica)).filter(is_selected));
+            return Ok(Some(remove_labels_with_same_value(returned, &self.replica)).filter(is_selected));
         };
 
         let selected = stored.iter().find(|labels| is_selected(labels));
@@ -121,9 +121,9 @@ impl Session<'_> {
         // warns about that, so these warnings are discarded.
         let store = Store { warnings: Some(Warnings::default()), ..self.store.clone() };
         let local = Session { store: &store, profile: Arc::clone(&self.profile), ..*self };
-        // The label name lookup misses replica labels in a remote store, which each server of a
-        // pair would then remove from different series. In that case the full list of series is
-        // needed.
+        // The label name lookup misses replica labels in Prometheus's own `remote_read` store, and
+        // each server of an HA pair would then remove them from different series. In that case the
+        // full list of series is needed.
         let needs_series_list = self.profile.has_unfiltered_remote_read && self.store.servers.len() > 1;
         let may_have_own_replica_label = !own_label_selectors.is_empty()
             && (needs_series_list

@@ -60,7 +60,7 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    fn without_special_labels() -> Self {
+    fn without_external_or_replica_labels() -> Self {
         Self {
             external: ExternalLabels::empty(),
             replica: Labels::empty(),
@@ -72,7 +72,7 @@ impl Profile {
 
     /// Returns `labels` without the replica labels that [`Self::replica_label_names`] lists.
     pub(super) fn without_replica_labels(&self, labels: &Labels) -> Labels {
-        labels.filter_by_name(|name| self.replica_label_names.iter().all(|replica| replica != name))
+        labels.filter_labels_by_name(|name| self.replica_label_names.iter().all(|replica| replica != name))
     }
 }
 
@@ -107,9 +107,12 @@ impl Server {
         self.identity.redacted_url(self.position)
     }
 
-    /// Returns the server's configuration profile, fetching it again if the cached one has expired.
-    /// Fails if the server does not respond.
-    pub(super) async fn load_profile(&self, tenant: &TenantId) -> Result<Arc<Profile>, Failure> {
+    /// Returns the server's configuration ([`Profile`]), fetching it again if the cached one has
+    /// expired. Fails if the server does not respond.
+    pub(super) async fn get_or_fetch_server_config(
+        &self,
+        tenant: &TenantId,
+    ) -> Result<Arc<Profile>, Failure> {
         let cached = self.profile.lock().clone();
         let previous = match cached {
             Some((read_at, profile)) if read_at.elapsed() < PROFILE_MAX_AGE => return Ok(profile),
@@ -117,15 +120,15 @@ impl Server {
         };
 
         let profile = match self.link.config.kind {
-            StoreKind::Prometheus => self.fetch_prometheus_profile(tenant).await?,
-            StoreKind::Thanos => self.fetch_thanos_profile(tenant).await?,
-            _ => Some(Profile::without_special_labels()),
+            StoreKind::Prometheus => self.fetch_prometheus_config(tenant).await?,
+            StoreKind::Thanos => self.fetch_thanos_config(tenant).await?,
+            _ => Some(Profile::without_external_or_replica_labels()),
         };
 
         // A server that is starting returns errors. The previous profile is kept meanwhile, so that
         // its series keep their labels.
         let Some(profile) = profile.map(Arc::new).or(previous) else {
-            return Ok(Arc::new(self.fallback_profile()));
+            return Ok(Arc::new(self.fallback_server_config()));
         };
         *self.profile.lock() = Some((Instant::now(), Arc::clone(&profile)));
         Ok(profile)
@@ -133,9 +136,9 @@ impl Server {
 
     /// Returns the default configuration profile for a server that does not expose its
     /// configuration.
-    fn fallback_profile(&self) -> Profile {
+    fn fallback_server_config(&self) -> Profile {
         if self.link.config.kind != StoreKind::Prometheus {
-            return Profile::without_special_labels();
+            return Profile::without_external_or_replica_labels();
         }
         let config = self.identity.config();
         let replica_names =
@@ -143,34 +146,35 @@ impl Server {
         Profile {
             external: ExternalLabels(None),
             replica_label_names: replica_names.collect(),
-            ..Profile::without_special_labels()
+            ..Profile::without_external_or_replica_labels()
         }
     }
 
     /// Fetches the configuration profile of a Prometheus from its status API. Returns `None` on a
     /// transient error.
-    async fn fetch_prometheus_profile(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
-        let yaml = match self.fetch_status::<Configuration>(tenant, "/api/v1/status/config").await? {
+    async fn fetch_prometheus_config(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
+        let yaml = match self.fetch_from_status_api::<Configuration>(tenant, "/api/v1/status/config").await? {
             StatusResponse::Available(configuration) => configuration.yaml,
-            StatusResponse::Hidden => return Ok(Some(self.fallback_profile())),
+            StatusResponse::Hidden => return Ok(Some(self.fallback_server_config())),
             StatusResponse::Failing => return Ok(None),
         };
         let ExternalLabels(Some(external)) = ExternalLabels::from_config(&yaml) else {
-            return Ok(Some(self.fallback_profile()));
+            return Ok(Some(self.fallback_server_config()));
         };
 
-        let visible = external.filter_by_name(|name| !self.is_replica_label(name));
-        let process = match self.fetch_status::<RuntimeInfo>(tenant, "/api/v1/status/runtimeinfo").await? {
-            StatusResponse::Available(info) => Some(format!("{} {}", info.start_time, info.directory)),
-            StatusResponse::Hidden | StatusResponse::Failing => None,
-        };
+        let visible = external.filter_labels_by_name(|name| !self.is_replica_label(name));
+        let process =
+            match self.fetch_from_status_api::<RuntimeInfo>(tenant, "/api/v1/status/runtimeinfo").await? {
+                StatusResponse::Available(info) => Some(format!("{} {}", info.start_time, info.directory)),
+                StatusResponse::Hidden | StatusResponse::Failing => None,
+            };
         self.identity.record_prometheus_identity(self.position, visible.clone(), process);
 
         Ok(Some(Profile {
             external: ExternalLabels(Some(visible)),
-            replica: external.filter_by_name(|name| self.is_replica_label(name)),
+            replica: external.filter_labels_by_name(|name| self.is_replica_label(name)),
             replica_label_names: Vec::new(),
-            has_remote_read: remote_read_lines(&yaml).next().is_some(),
+            has_remote_read: remote_read_config_lines(&yaml).next().is_some(),
             has_unfiltered_remote_read: has_unfiltered_remote_read(&yaml),
         }))
     }
@@ -189,7 +193,7 @@ impl Server {
 
     /// Fetches the configuration profile of a Thanos querier from its status API. Returns `None` on
     /// a transient error.
-    async fn fetch_thanos_profile(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
+    async fn fetch_thanos_config(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
         let list = match self.fetch_command_line_flag(tenant, "query.replica-label").await? {
             StatusResponse::Available(list) => list,
             StatusResponse::Hidden => String::new(),
@@ -198,7 +202,7 @@ impl Server {
         let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
         Ok(Some(Profile {
             replica_label_names: names.map(str::to_owned).collect(),
-            ..Profile::without_special_labels()
+            ..Profile::without_external_or_replica_labels()
         }))
     }
 
@@ -207,17 +211,22 @@ impl Server {
         tenant: &TenantId,
         name: &str,
     ) -> Result<StatusResponse<String>, Failure> {
-        Ok(match self.fetch_status::<BTreeMap<String, String>>(tenant, "/api/v1/status/flags").await? {
-            StatusResponse::Available(mut flags) => {
-                flags.remove(name).map_or(StatusResponse::Hidden, StatusResponse::Available)
-            }
-            StatusResponse::Hidden => StatusResponse::Hidden,
-            StatusResponse::Failing => StatusResponse::Failing,
-        })
+        Ok(
+            match self
+                .fetch_from_status_api::<BTreeMap<String, String>>(tenant, "/api/v1/status/flags")
+                .await?
+            {
+                StatusResponse::Available(mut flags) => {
+                    flags.remove(name).map_or(StatusResponse::Hidden, StatusResponse::Available)
+                }
+                StatusResponse::Hidden => StatusResponse::Hidden,
+                StatusResponse::Failing => StatusResponse::Failing,
+            },
+        )
     }
 
     /// Fetches a `path` of the status API. Fails only if the server does not respond at all.
-    async fn fetch_status<T: DeserializeOwned>(
+    async fn fetch_from_status_api<T: DeserializeOwned>(
         &self,
         tenant: &TenantId,
         path: &str,
@@ -234,11 +243,15 @@ impl Server {
         }
     }
 
-    /// Describes the server's settings that make results through this frontend differ from its own.
-    /// `lookback_ms` is the frontend's lookback delta.
-    pub(super) async fn inspect_config(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
+    /// Returns warnings about the server's settings that make query results through this frontend
+    /// differ from querying the server directly. `lookback_ms` is the frontend's lookback delta.
+    pub(super) async fn collect_server_config_warnings(
+        &self,
+        tenant: &TenantId,
+        lookback_ms: i64,
+    ) -> Vec<String> {
         let inspection = async {
-            let profile = self.load_profile(tenant).await.ok()?;
+            let profile = self.get_or_fetch_server_config(tenant).await.ok()?;
             let mut findings = Vec::new();
             if profile.external.0.is_none() {
                 findings.push(format!(
@@ -277,7 +290,7 @@ impl Server {
 }
 
 /// Returns the lines of the `remote_read` section of a configuration, as Prometheus formats it.
-fn remote_read_lines(yaml: &str) -> impl Iterator<Item = &str> {
+fn remote_read_config_lines(yaml: &str) -> impl Iterator<Item = &str> {
     let following = yaml.lines().skip_while(|line| !line.starts_with("remote_read:")).skip(1);
     following.take_while(|line| line.is_empty() || line.starts_with([' ', '-']))
 }
@@ -285,7 +298,7 @@ fn remote_read_lines(yaml: &str) -> impl Iterator<Item = &str> {
 /// Whether any `remote_read` entry has `filter_external_labels` disabled, in which case Prometheus
 /// omits the key.
 fn has_unfiltered_remote_read(yaml: &str) -> bool {
-    let count = |text: &str| remote_read_lines(yaml).filter(|line| line.contains(text)).count();
+    let count = |text: &str| remote_read_config_lines(yaml).filter(|line| line.contains(text)).count();
     count("filter_external_labels: true") < count("- url:")
 }
 

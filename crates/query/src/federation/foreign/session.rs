@@ -58,13 +58,13 @@ impl Session<'_> {
         let response =
             self.server.link.send_to_region(self.tenant, &request).await.map_err(reclassify_thanos_outage)?;
         let mut charge = MemoryCharge::new(self.budget);
-        charge.charge_bytes(response.body.len())?;
+        charge.charge_bytes_to_query_budget(response.body.len())?;
         Ok((response, charge))
     }
 
     /// Calls a path of Prometheus's API, passing `fields` as a form or, for GET, as the query
     /// string.
-    pub(super) async fn call_api<T: DeserializeOwned>(
+    pub(super) async fn call_prometheus_api<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -117,14 +117,14 @@ impl Session<'_> {
         fields.extend([("query", query), ("max_source_resolution", "0s".to_owned())]);
         if grid.count == 1 {
             fields.push(("time", format_seconds(grid.start)));
-            return self.call_api(Method::POST, "/api/v1/query", fields).await;
+            return self.call_prometheus_api(Method::POST, "/api/v1/query", fields).await;
         }
         fields.extend([
             ("start", format_seconds(grid.start)),
-            ("end", format_seconds(grid.end())),
+            ("end", format_seconds(grid.last_step_time())),
             ("step", format!("{}ms", grid.step)),
         ]);
-        self.call_api(Method::POST, "/api/v1/query_range", fields).await
+        self.call_prometheus_api(Method::POST, "/api/v1/query_range", fields).await
     }
 }
 

@@ -50,15 +50,15 @@ fn find_gaps(data: &SeriesData, end: i64) -> impl Iterator<Item = Gap> {
 
 /// Returns evaluation times that cover the beginning of every gap in `series`, or `None` if there
 /// are no gaps.
-fn grid_over_gaps(series: &[SeriesData], end: i64) -> Option<StepGrid> {
+fn eval_times_covering_gaps(series: &[SeriesData], end: i64) -> Option<StepGrid> {
     let spans = series.iter().flat_map(|data| find_gaps(data, end));
     let spans = spans.map(|gap| (gap.after + 1, gap.until.min(gap.after + WINDOW_MS - 1)));
     let (first, last) = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
 
-    // The grid is aligned to end exactly at `last`, which for an instant query is its evaluation
-    // time.
+    // The evaluation times are aligned to end exactly at `last`, which for an instant query is its
+    // evaluation time.
     let step = MIN_STEP_MS.max((last - first) / MAX_STEPS + 1);
-    Some(StepGrid::range(last - (last - first) / step * step, last, step))
+    Some(StepGrid::for_range_query(last - (last - first) / step * step, last, step))
 }
 
 /// Adds a staleness marker to each gap in the series `data` that contains one of the ascending
@@ -78,27 +78,27 @@ fn add_staleness_markers(data: &mut SeriesData, stale_times: &[i64], end: i64) {
 impl Session<'_> {
     pub(super) async fn select_from_thanos(&self, request: &SelectRequest) -> Result<Selection, Failure> {
         let (mut series, charge) = self.query_samples(request).await?;
-        if let Some(grid) = grid_over_gaps(&series, request.range.until) {
-            let stale_times = self.query_stale_times(request, grid).await?;
+        if let Some(grid) = eval_times_covering_gaps(&series, request.range.until) {
+            let stale_times = self.query_times_when_series_are_stale(request, grid).await?;
             for data in &mut series {
                 if let Some(times) = stale_times.get(&data.labels) {
                     add_staleness_markers(data, times, request.range.until);
                 }
             }
         }
-        Ok(self.selection_without_replica_labels(series, charge))
+        Ok(self.strip_replica_labels_from_series(series, charge))
     }
 
     /// Queries, for each series of each replica, the times of `grid` at which the series is stale:
     /// it has a recent sample but no current value.
-    async fn query_stale_times(
+    async fn query_times_when_series_are_stale(
         &self,
         request: &SelectRequest,
         grid: StepGrid,
     ) -> Result<HashMap<Labels, Vec<i64>>, Failure> {
         let selector = format_selector(&request.matchers);
         let query = format!("last_over_time({selector}[{WINDOW_MS}ms]) unless {selector}");
-        let mut fields = self.no_dedup_params();
+        let mut fields = self.params_disabling_thanos_dedup();
         fields.push(("lookback_delta", format!("{WINDOW_MS}ms")));
         let parsed = self.evaluate_query(query, grid, fields).await?;
 
@@ -124,8 +124,13 @@ mod tests {
 
     #[test]
     fn series_without_gaps_need_no_staleness_query() {
-        assert!(grid_over_gaps(&[series_at_seconds(&[0, 15, 30, 45])], 59_000).is_none());
-        assert_eq!(grid_over_gaps(&[series_at_seconds(&[0, 15, 30, 45])], 100_500).unwrap().end(), 100_500);
+        assert!(eval_times_covering_gaps(&[series_at_seconds(&[0, 15, 30, 45])], 59_000).is_none());
+        assert_eq!(
+            eval_times_covering_gaps(&[series_at_seconds(&[0, 15, 30, 45])], 100_500)
+                .unwrap()
+                .last_step_time(),
+            100_500
+        );
     }
 
     #[test]

@@ -62,7 +62,7 @@ impl RegionTransport for MockRegion {
             source.push(&Labels::from_pairs([("__name__", "up")]).unwrap(), 0, 1.0);
             let fragment = engine::distribute::Fragment::decode(&request)?;
             let context = fragment.eval_context(model::seam::QueryBudget::unlimited());
-            Ok(engine::distribute::run_parts(&fragment.parts, &source, &context, 0)?.encode())
+            Ok(engine::distribute::evaluate_pushdowns(&fragment.parts, &source, &context, 0)?.encode())
         })
     }
 }
@@ -86,12 +86,12 @@ impl RegionLink for MockRegion {
         None
     }
 
-    fn probe_status<'a>(&'a self, _: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
+    fn probe_region_endpoints<'a>(&'a self, _: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
         unreachable!("queries use the transport")
     }
 }
 
-fn gate_for_mock_region(name: &str, mock: &Arc<MockRegion>) -> Arc<RegionGate> {
+fn request_limiter_for_mock_region(name: &str, mock: &Arc<MockRegion>) -> Arc<RegionGate> {
     let limits = GateLimits {
         timeout: mock.timeout.unwrap_or(TIMEOUT),
         short_timeout: SECOND,
@@ -117,7 +117,7 @@ fn two_region_frontend_with_mock(lab: Arc<MockRegion>, is_lab_required: bool) ->
         required,
         has_credentials: false,
         trust_silences: false,
-        gate: gate_for_mock_region(name, &mock),
+        gate: request_limiter_for_mock_region(name, &mock),
         link: mock,
         raw: Arc::new(MemorySource::new()),
         store: None,
@@ -222,13 +222,18 @@ async fn region_errors_name_the_region_and_fail_the_query_only_if_it_is_required
 /// Sends a request and returns how long it took, in seconds.
 async fn measure_request_seconds(gate: &Arc<RegionGate>, tenant: &str, class: RequestClass) -> u64 {
     let started = Instant::now();
-    gate.send_request(TenantId::new(tenant).unwrap(), class, empty_fragment(), Warnings::default())
-        .await
-        .ok();
+    gate.send_request(
+        TenantId::new(tenant).unwrap(),
+        class,
+        encode_empty_query_fragment(),
+        Warnings::default(),
+    )
+    .await
+    .ok();
     started.elapsed().as_secs()
 }
 
-fn empty_fragment() -> Vec<u8> {
+fn encode_empty_query_fragment() -> Vec<u8> {
     let fragment = engine::distribute::Fragment {
         tenant: TenantId::anonymous(),
         shards: Vec::new(),
@@ -246,10 +251,11 @@ fn empty_fragment() -> Vec<u8> {
     fragment.encode()
 }
 
-/// Returns a gate whose breaker is open for the queries of tenant `a`.
-async fn gate_with_open_breaker() -> (Arc<RegionGate>, Arc<MockRegion>) {
+/// Returns a region's request limiter, whose circuit breaker is open for the queries of tenant `a`,
+/// and the mock of the region.
+async fn region_with_open_circuit_breaker() -> (Arc<RegionGate>, Arc<MockRegion>) {
     let lab = Arc::new(MockRegion { delay: HOUR.into(), ..MockRegion::default() });
-    let gate = gate_for_mock_region("lab", &lab);
+    let gate = request_limiter_for_mock_region("lab", &lab);
 
     let waits = join_all((0..9).map(|_| measure_request_seconds(&gate, "a", RequestClass::Query))).await;
     assert_eq!(waits, [30; 9], "the wait for a permit counts against the timeout");
@@ -257,8 +263,8 @@ async fn gate_with_open_breaker() -> (Arc<RegionGate>, Arc<MockRegion>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_timeouts_open_the_breaker_for_one_tenant_and_request_class() {
-    let (gate, _) = gate_with_open_breaker().await;
+async fn repeated_timeouts_open_the_circuit_breaker_for_one_tenant_and_request_class() {
+    let (gate, _) = region_with_open_circuit_breaker().await;
     for _ in 0..200 {
         assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 1);
     }
@@ -270,8 +276,8 @@ async fn repeated_timeouts_open_the_breaker_for_one_tenant_and_request_class() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn success_closes_the_breaker_even_after_the_caller_gave_up() {
-    let (gate, lab) = gate_with_open_breaker().await;
+async fn success_closes_the_circuit_breaker_even_after_the_caller_gave_up() {
+    let (gate, lab) = region_with_open_circuit_breaker().await;
     *lab.delay.lock() = 5 * SECOND;
 
     assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 1);

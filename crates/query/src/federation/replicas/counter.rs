@@ -37,26 +37,27 @@ impl ReplicaCounter {
 
     /// Whether, judging by counter values, the sample of `other` at `timestamp` was scraped before
     /// the preceding sample of this replica or after the following one.
-    pub(super) fn is_out_of_order(&self, other: &Self, timestamp: i64) -> bool {
+    pub(super) fn is_out_of_order_by_counter_value(&self, other: &Self, timestamp: i64) -> bool {
         let (Err(insertion_index), Ok(position)) =
-            (self.search_timestamp(timestamp), other.search_timestamp(timestamp))
+            (self.binary_search_by_timestamp(timestamp), other.binary_search_by_timestamp(timestamp))
         else {
             return false;
         };
-        let [previous, next] =
-            self.neighbouring_samples(insertion_index).map(|sample| other.insertion_index_by_value(sample?));
+        let [previous, next] = self
+            .neighbouring_samples(insertion_index)
+            .map(|sample| other.insertion_index_by_counter_value(sample?));
         previous.is_some_and(|insertion_index| position < insertion_index)
             || next.is_some_and(|insertion_index| position >= insertion_index)
             // Also check in the opposite direction: near an end of the range, only one of the
             // replicas may show a counter reset.
-            || self.insertion_index_by_value(other.0[position]).is_some_and(|by_value| by_value != insertion_index)
+            || self.insertion_index_by_counter_value(other.0[position]).is_some_and(|by_value| by_value != insertion_index)
     }
 
-    pub(super) fn compare_with_replica(&self, other: &Self) -> CounterMatch {
+    pub(super) fn compare_counter_with_replica(&self, other: &Self) -> CounterMatch {
         let mut agreeing = 0;
         let mut disagreeing = 0;
         for agrees in
-            self.check_samples_against_replica(other).chain(other.check_samples_against_replica(self))
+            self.compare_each_sample_with_replica(other).chain(other.compare_each_sample_with_replica(self))
         {
             agreeing += usize::from(agrees);
             disagreeing += usize::from(!agrees);
@@ -74,7 +75,7 @@ impl ReplicaCounter {
     /// Yields, for each sample taken while both replicas were scraping, whether its value is
     /// consistent with the counter `other`. Samples inside a gap of `other` are skipped, because a
     /// restart could explain any value.
-    fn check_samples_against_replica(&self, other: &Self) -> impl Iterator<Item = bool> {
+    fn compare_each_sample_with_replica(&self, other: &Self) -> impl Iterator<Item = bool> {
         self.0.iter().enumerate().filter_map(move |(index, &(timestamp, value))| {
             let [Some(before), Some(after)] =
                 other.neighbouring_samples(other.insertion_index_by_time(timestamp))
@@ -93,9 +94,9 @@ impl ReplicaCounter {
             if (before.1.min(after.1)..=before.1.max(after.1)).contains(&value) {
                 return Some(true);
             }
-            match other.insertion_index_by_value((timestamp, value)) {
-                // Any value fits before the first or after the last sample, so a match there is no
-                // evidence.
+            match other.insertion_index_by_counter_value((timestamp, value)) {
+                // Any counter value fits before the first or after the last sample, so a fit there
+                // is no evidence that both replicas scraped the same counter.
                 Some(insertion_index) => (1..other.0.len()).contains(&insertion_index).then_some(true),
                 None => Some(false),
             }
@@ -104,20 +105,21 @@ impl ReplicaCounter {
 
     /// Returns the insertion index at which a sample of another replica adds no counter reset, or
     /// `None` if there is none within the maximum clock skew.
-    fn insertion_index_by_value(&self, (timestamp, value): CounterSample) -> Option<usize> {
+    fn insertion_index_by_counter_value(&self, (timestamp, value): CounterSample) -> Option<usize> {
         let by_time = self.insertion_index_by_time(timestamp);
         let first = self.insertion_index_by_time(timestamp.saturating_sub_unsigned(MAX_SKEW_MS));
         let last = self.insertion_index_by_time(timestamp.saturating_add_unsigned(MAX_SKEW_MS));
 
-        let candidates = (first..=last)
-            .filter_map(|slot| Some((self.insertion_cost(slot, value)?, slot.abs_diff(by_time), slot)));
+        let candidates = (first..=last).filter_map(|slot| {
+            Some((self.counter_increase_added_by_insertion(slot, value)?, slot.abs_diff(by_time), slot))
+        });
         let (_, _, slot) = candidates.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)))?;
         Some(slot)
     }
 
-    /// Returns by how much `value` would extend the run of rising values that it joins at
-    /// `insertion_index`, or `None` if it would add a counter reset.
-    fn insertion_cost(&self, insertion_index: usize, value: f64) -> Option<f64> {
+    /// Returns by how much inserting `value` at `insertion_index` would add to the counter's
+    /// increase, or `None` if it would add a counter reset.
+    fn counter_increase_added_by_insertion(&self, insertion_index: usize, value: f64) -> Option<f64> {
         let [before, after] =
             self.neighbouring_samples(insertion_index).map(|sample| sample.map(|(_, value)| value));
         if let (Some(before), Some(after)) = (before, after)
@@ -132,7 +134,7 @@ impl ReplicaCounter {
         rises.into_iter().flatten().filter(|rise| *rise >= 0.0).reduce(f64::min)
     }
 
-    fn search_timestamp(&self, timestamp: i64) -> Result<usize, usize> {
+    fn binary_search_by_timestamp(&self, timestamp: i64) -> Result<usize, usize> {
         self.0.binary_search_by_key(&timestamp, |sample| sample.0)
     }
 

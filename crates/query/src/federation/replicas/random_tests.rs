@@ -14,7 +14,7 @@ const MAX_SKEW: i64 = 25_000;
 struct Random(u64);
 
 impl Random {
-    fn next_below(&mut self, limit: i64) -> i64 {
+    fn next_random_below(&mut self, limit: i64) -> i64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as i64 % limit
     }
@@ -29,12 +29,12 @@ struct Target {
 
 impl Target {
     fn with_random_restarts(random: &mut Random) -> Self {
-        let duration = INTERVAL * [8, 20, 80, 200][random.next_below(4) as usize];
+        let duration = INTERVAL * [8, 20, 80, 200][random.next_random_below(4) as usize];
         let mut starts = vec![-1_000_000_000];
-        let mut start = random.next_below(duration);
-        for _ in 0..random.next_below(4) {
+        let mut start = random.next_random_below(duration);
+        for _ in 0..random.next_random_below(4) {
             starts.push(start);
-            start += 10 * INTERVAL + random.next_below(duration / 2);
+            start += 10 * INTERVAL + random.next_random_below(duration / 2);
         }
         Self { starts, duration }
     }
@@ -46,11 +46,12 @@ impl Target {
     /// Generates the true times of a replica's scrapes, with random gaps.
     fn scrape_times(&self, random: &mut Random) -> Vec<i64> {
         let mut times: Vec<i64> =
-            (random.next_below(INTERVAL)..self.duration).step_by(INTERVAL as usize).collect();
-        for _ in 0..random.next_below(4) {
-            let longest = [2 * INTERVAL, self.duration / 4, self.duration][random.next_below(3) as usize];
-            let length = random.next_below(longest);
-            let from = random.next_below(self.duration + length) - length;
+            (random.next_random_below(INTERVAL)..self.duration).step_by(INTERVAL as usize).collect();
+        for _ in 0..random.next_random_below(4) {
+            let longest =
+                [2 * INTERVAL, self.duration / 4, self.duration][random.next_random_below(3) as usize];
+            let length = random.next_random_below(longest);
+            let from = random.next_random_below(self.duration + length) - length;
             times.retain(|time| !(from..from + length).contains(time));
         }
         times
@@ -78,7 +79,7 @@ fn merged_counter_has_no_false_resets_and_preserves_the_increase() {
         let target = Target::with_random_restarts(&mut random);
         let first = target.scrape_times(&mut random);
         let second = target.scrape_times(&mut random);
-        let skew = if seed % 2 == 0 { 0 } else { random.next_below(2 * MAX_SKEW) - MAX_SKEW };
+        let skew = if seed % 2 == 0 { 0 } else { random.next_random_below(2 * MAX_SKEW) - MAX_SKEW };
 
         let mut merged = target.scraped_series(&first, 0);
         merge_replica_samples(&mut merged, target.scraped_series(&second, skew));
@@ -89,8 +90,9 @@ fn merged_counter_has_no_false_resets_and_preserves_the_increase() {
         let resets = counter_resets(&all_scrapes).len();
         assert!(counter_resets(&merged).len() <= resets, "seed {seed}");
 
-        // A few scrapes may be left out at each end of a run of rising values. If each replica has
-        // at most one sample, the scrape interval is unknown and the tolerance does not apply.
+        // The merge may leave out a few scrapes at each end of a stretch between counter resets. If
+        // each replica has at most one sample, the scrape interval is unknown and the tolerance
+        // does not apply.
         let tolerance = (resets as i64 + 1) * 2 * (2 * INTERVAL + skew.abs());
         let loss = counter_increase(&all_scrapes) - counter_increase(&merged);
         let has_interval = first.len().max(second.len()) > 1;

@@ -26,7 +26,7 @@ const TERM_GAP: u64 = 1000;
 
 const NO_ENTRY: LogId = LogId { term: 0, index: 0 };
 
-pub(crate) async fn handle_recovery_request(
+pub(crate) async fn respond_to_quorum_recovery_request(
     membership: &Arc<Membership>,
     request: RecoveryRequest,
 ) -> Result<Response, Failure> {
@@ -35,8 +35,8 @@ pub(crate) async fn handle_recovery_request(
             report_replica_logs(&membership.local, &removed).map(Response::Logs)
         }
         RecoveryRequest::Promote(log) => {
-            // Promote in a separate task, so that a cancelled request cannot leave the replica
-            // stopped.
+            // Make the replica the only voter in a separate task, so that a cancelled request
+            // cannot leave the replica stopped.
             let promotion = membership
                 .context
                 .raft
@@ -62,11 +62,11 @@ fn report_replica_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<Re
         cluster.replicas_on(context.node).into_iter().map(|(shard, id, _)| (Subject::Shard(shard), id.0));
     let mut logs = Vec::new();
     for (group, replica) in shards.chain([(Subject::Meta, context.meta_group()?.id.0)]) {
-        let running = context.group_by_replica(replica);
+        let running = context.raft_group_for_replica(replica);
         if running.is_err()
             && local.corrupt.list_corrupt_replicas().iter().any(|(corrupt, _)| *corrupt == replica)
         {
-            // A corrupt replica will never start, so it is not a survivor.
+            // A corrupt replica will never start, so its log is not offered for the recovery.
             continue;
         }
 
@@ -98,15 +98,15 @@ fn not_running_error(local: &LocalShards, group: Subject, replica: u64) -> Failu
 
 async fn promote_to_sole_voter(membership: Arc<Membership>, expected: ReplicaLog) -> Result<(), Failure> {
     let Membership { context, local, .. } = &*membership;
-    let group = context.group_by_replica(expected.replica)?;
+    let group = context.raft_group_for_replica(expected.replica)?;
     if let Some(reason) = local.quarantine.quarantine_reason(expected.replica) {
         return Err(Failure::unavailable(reason, RETRY_AFTER));
     }
 
-    let mut appended = Err(ReplicationError::group_error(&group.name, "it was restarted meanwhile"));
+    let mut appended = Err(ReplicationError::raft_group_error(&group.name, "it was restarted meanwhile"));
     let append = async {
         if let Subject::Shard(shard) = expected.group {
-            local.set_state(shard, ShardState::Starting);
+            local.set_shard_state(shard, ShardState::Starting);
         }
         appended = append_sole_voter_entry(context, &expected).await;
     };
@@ -114,7 +114,7 @@ async fn promote_to_sole_voter(membership: Arc<Membership>, expected: ReplicaLog
     if let Err(error) = restart::restart_replica(&membership, &group, false, append).await {
         let reason = format!("failed to restart {} for its recovery: {error}; restart this node", group.name);
         if let Subject::Shard(shard) = expected.group {
-            local.set_state(shard, ShardState::Failed(reason.clone()));
+            local.set_shard_state(shard, ShardState::Failed(reason.clone()));
         }
         return Err(Failure::internal(reason));
     }
@@ -128,8 +128,9 @@ async fn promote_to_sole_voter(membership: Arc<Membership>, expected: ReplicaLog
 /// itself and commits all that it has. A crash leaves either the old membership or the new one.
 async fn append_sole_voter_entry(context: &Context, expected: &ReplicaLog) -> Result<(), ReplicationError> {
     let replica = expected.replica;
-    let failed =
-        |reason: &dyn std::fmt::Display| ReplicationError::group_error(format!("replica {replica}"), reason);
+    let failed = |reason: &dyn std::fmt::Display| {
+        ReplicationError::raft_group_error(format!("replica {replica}"), reason)
+    };
     let state = context.log.group_state(GroupId(replica))?;
     if state.last != Some(expected.last) {
         return Err(failed(&"its log has changed"));

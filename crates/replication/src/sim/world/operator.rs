@@ -6,34 +6,36 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::{CheckResult, World};
-use crate::meta::{Cluster, set_settings};
+use crate::meta::{Cluster, replace_cluster_settings};
 use crate::node::NodeParts;
 
 impl World {
     /// Returns the cluster state as seen by a running node.
     pub(super) fn cluster_state_on(&self, node: usize) -> Arc<Cluster> {
         self.nodes[node]
-            .running_parts()
+            .running_node_components()
             .expect("the node runs")
             .context
             .cluster_state()
             .expect("the node is a member")
     }
 
-    /// Whether any operator note in the status of `node` contains `text`.
-    pub(super) fn has_status_note(&self, node: usize, text: &str) -> bool {
-        let parts = self.nodes[node].running_parts().expect("the node runs");
-        crate::membership::operator_notes(&parts.membership).iter().any(|note| note.contains(text))
+    /// Whether any message for administrators in the cluster status of `node` contains `text`.
+    pub(super) fn has_cluster_status_message(&self, node: usize, text: &str) -> bool {
+        let parts = self.nodes[node].running_node_components().expect("the node runs");
+        crate::membership::collect_cluster_status_messages(&parts.membership)
+            .iter()
+            .any(|note| note.contains(text))
     }
 
     /// Advances the simulation by `ms` milliseconds without sending new writes.
-    pub(super) fn run_idle(&mut self, ms: u64) -> CheckResult {
+    pub(super) fn advance_simulation_without_writes(&mut self, ms: u64) -> CheckResult {
         let until = self.now + ms;
         self.wait_until("time passes", |world| world.now >= until)
     }
 
     /// Runs `command` on a node, and waits for its result.
-    pub(super) fn run_command<F>(
+    pub(super) fn run_admin_command_on_node<F>(
         &mut self,
         node: usize,
         command: impl FnOnce(Arc<NodeParts>) -> F,
@@ -41,7 +43,7 @@ impl World {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let running = command(Arc::clone(self.nodes[node].running_parts().expect("the node runs")));
+        let running = command(Arc::clone(self.nodes[node].running_node_components().expect("the node runs")));
         let result = Arc::new(Mutex::new(None));
         let sender = Arc::clone(&result);
         self.nodes[node].spawn_on_runtime(async move {
@@ -53,27 +55,29 @@ impl World {
         Ok(result.lock().take().expect("the command has returned"))
     }
 
-    pub(super) fn change_setting(&mut self, key: &str, value: &str) -> CheckResult {
+    pub(super) fn change_cluster_setting(&mut self, key: &str, value: &str) -> CheckResult {
         let cluster = self.cluster_state_on(0);
         let settings =
             cluster.settings_with_changes(&[(key.to_owned(), value.to_owned())]).expect("a valid setting");
-        let command = set_settings(&cluster.settings, &settings);
+        let command = replace_cluster_settings(&cluster.settings, &settings);
 
         assert!(
-            self.run_command(0, |parts| async move { parts.context.commit_command(&command).await })?
-                .expect("the meta group has a quorum")
+            self.run_admin_command_on_node(0, |parts| async move {
+                parts.context.commit_meta_command(&command).await
+            })?
+            .expect("the meta group has a quorum")
         );
         Ok(())
     }
 
     /// Bootstraps the cluster and writes samples, which all replicas then have on disk.
-    pub(super) fn bootstrap_with_data(&mut self) -> CheckResult {
+    pub(super) fn bootstrap_cluster_with_flushed_samples(&mut self) -> CheckResult {
         self.bootstrap_cluster()?;
         (0..self.nodes.len()).try_for_each(|node| self.start_node(node))?;
-        self.run_with_clients(2000)?;
-        self.settle_and_verify()?;
+        self.simulate_with_client_traffic(2000)?;
+        self.await_convergence_and_verify_samples()?;
 
-        (0..self.nodes.len()).for_each(|node| self.flush_and_purge(node));
-        self.run_idle(5000)
+        (0..self.nodes.len()).for_each(|node| self.flush_and_purge_raft_logs(node));
+        self.advance_simulation_without_writes(5000)
     }
 }

@@ -46,8 +46,11 @@ impl World {
     /// Returns the bytes that the fullest node stores, or will store when its moves end.
     fn fullest_node_bytes(&self) -> u64 {
         let mut sizes: BTreeMap<ShardId, u64> = BTreeMap::new();
-        for (shard, handle) in
-            self.nodes.iter().filter_map(SimNode::running_parts).flat_map(|parts| parts.local.ready_shards())
+        for (shard, handle) in self
+            .nodes
+            .iter()
+            .filter_map(SimNode::running_node_components)
+            .flat_map(|parts| parts.local.ready_shards())
         {
             let size = sizes.entry(shard).or_default();
             *size = handle.shard.resource_usage().0.max(*size);
@@ -63,7 +66,7 @@ impl World {
             self.nodes.iter().for_each(|node| node.set_disk_size(bytes));
             return Ok(());
         }
-        self.change_setting("retention-size", &format!("{bytes}B"))
+        self.change_cluster_setting("retention-size", &format!("{bytes}B"))
     }
 }
 
@@ -72,7 +75,7 @@ fn rebuilding_replicas_of_a_lost_zone_waits_for_disk_space() -> CheckResult {
     for by_disk in [false, true] {
         let dir = create_scratch_dir();
         let mut world = World::new(RunOptions::in_three_zones(9, 6), dir.path());
-        world.bootstrap_with_data()?;
+        world.bootstrap_cluster_with_flushed_samples()?;
         let limit = world.fullest_node_bytes() * 5 / 4;
         world.set_disk_size_or_retention_size(by_disk, limit)?;
 
@@ -80,29 +83,30 @@ fn rebuilding_replicas_of_a_lost_zone_waits_for_disk_space() -> CheckResult {
         zone.into_iter()
             .for_each(|node| world.nodes[node].kill_or_cut_power(&world.net, ShutdownKind::PowerCut));
         world.wait_until("the zone is lost, and its shards wait for space", |world| {
-            world.cluster_state_on(0).lost.len() == 3 && world.has_status_note(0, "waiting for space")
+            world.cluster_state_on(0).lost.len() == 3
+                && world.has_cluster_status_message(0, "waiting for space")
         })?;
         for _ in 0..50 {
-            world.run_idle(100)?;
+            world.advance_simulation_without_writes(100)?;
             assert!(
                 world.fullest_node_bytes() <= limit,
                 "a node stores {} of {limit} bytes",
                 world.fullest_node_bytes()
             );
         }
-        assert!(world.has_status_note(0, "waiting for space"));
+        assert!(world.has_cluster_status_message(0, "waiting for space"));
 
         world.set_disk_size_or_retention_size(by_disk, LARGE_DISK)?;
         world.wait_until("repair ends", |world| {
-            world.has_status_note(0, "shards 1, 2, 3, 4, 5, 6 have their quorum in one zone")
-                && !world.has_status_note(0, "waiting for space")
+            world.has_cluster_status_message(0, "shards 1, 2, 3, 4, 5, 6 have their quorum in one zone")
+                && !world.has_cluster_status_message(0, "waiting for space")
         })?;
 
         zone.into_iter().try_for_each(|node| world.start_node(node))?;
         world.wait_until("all shards span three zones", |world| {
-            !world.has_status_note(0, "quorum in one zone")
+            !world.has_cluster_status_message(0, "quorum in one zone")
         })?;
-        world.settle_and_verify()?;
+        world.await_convergence_and_verify_samples()?;
     }
     Ok(())
 }
@@ -111,26 +115,26 @@ fn rebuilding_replicas_of_a_lost_zone_waits_for_disk_space() -> CheckResult {
 fn a_drain_keeps_every_shard_in_three_zones() -> CheckResult {
     let dir = create_scratch_dir();
     let mut world = World::new(RunOptions::in_three_zones(6, 8), dir.path());
-    world.bootstrap_with_data()?;
+    world.bootstrap_cluster_with_flushed_samples()?;
     let node = world.nodes[1].node_id().expect("the node runs");
     assert!(
         world.cluster_state_on(0).replicas_on(node).len() > 2,
         "the node has more replicas than can move concurrently"
     );
 
-    world.toggle_drain(0, 1);
+    world.toggle_node_drain(0, 1);
     world.wait_until("the node is empty", |world| world.cluster_state_on(0).replicas_on(node).is_empty())?;
-    world.settle_and_verify()
+    world.await_convergence_and_verify_samples()
 }
 
 #[test]
 fn cluster_at_size_limit_rejects_replacement_node_with_smaller_disk() -> CheckResult {
     let dir = create_scratch_dir();
     let mut world = World::new(RunOptions::in_three_zones(3, 2), dir.path());
-    world.bootstrap_with_data()?;
+    world.bootstrap_cluster_with_flushed_samples()?;
     let used = world.fullest_node_bytes();
     world.set_disk_size_or_retention_size(true, used * 10)?;
-    world.change_setting("retention-size", "10%")?;
+    world.change_cluster_setting("retention-size", "10%")?;
 
     world.nodes[2].kill_or_cut_power(&world.net, ShutdownKind::PowerCut);
     world.nodes[2].wipe_disk();
@@ -141,30 +145,30 @@ fn cluster_at_size_limit_rejects_replacement_node_with_smaller_disk() -> CheckRe
             .startup_progress()
             .is_some_and(|progress| progress.waiting_reason.contains("waiting for space"))
     })?;
-    assert!((0..2).any(|node| world.has_status_note(node, "waiting for space")));
+    assert!((0..2).any(|node| world.has_cluster_status_message(node, "waiting for space")));
 
     world.nodes[2].set_disk_size(used * 10);
-    world.settle_and_verify()
+    world.await_convergence_and_verify_samples()
 }
 
 #[test]
 fn replacement_node_waits_while_its_shards_exceed_the_size_limit() -> CheckResult {
     let dir = create_scratch_dir();
     let mut world = World::new(RunOptions::in_three_zones(6, 2), dir.path());
-    world.bootstrap_with_data()?;
+    world.bootstrap_cluster_with_flushed_samples()?;
 
     // Drain node 5, so that node 2 has both shards while the nodes of the other zones have one
     // each.
     let drained = world.nodes[5].node_id().expect("the node runs");
-    world.toggle_drain(0, 5);
+    world.toggle_node_drain(0, 5);
     world
         .wait_until("the node is empty", |world| world.cluster_state_on(0).replicas_on(drained).is_empty())?;
-    world.settle_and_verify()?;
+    world.await_convergence_and_verify_samples()?;
     let needed = world.fullest_node_bytes();
 
     world.nodes[2].kill_or_cut_power(&world.net, ShutdownKind::PowerCut);
     world.nodes[2].wipe_disk();
-    world.change_setting("retention-size", &format!("{}B", needed * 9 / 10))?;
+    world.change_cluster_setting("retention-size", &format!("{}B", needed * 9 / 10))?;
     world.start_node(2)?;
     world.wait_until("the replacement is rejected", |world| {
         world.nodes[2]
@@ -172,8 +176,8 @@ fn replacement_node_waits_while_its_shards_exceed_the_size_limit() -> CheckResul
             .is_some_and(|progress| progress.waiting_reason.contains("waiting for space"))
     })?;
 
-    world.change_setting("retention-size", &format!("{LARGE_DISK}B"))?;
-    world.settle_and_verify()?;
+    world.change_cluster_setting("retention-size", &format!("{LARGE_DISK}B"))?;
+    world.await_convergence_and_verify_samples()?;
     let replacement = world.nodes[2].node_id().expect("the node runs");
     world.wait_until("the replacement has both shards", |world| {
         world.cluster_state_on(0).replicas_on(replacement).len() == 2

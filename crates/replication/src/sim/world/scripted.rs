@@ -13,10 +13,10 @@ impl World {
     /// then stop moving.
     pub(crate) fn check_leader_balancing(&mut self) -> CheckResult {
         self.bootstrap_cluster()?;
-        self.settle_and_verify()?;
+        self.await_convergence_and_verify_samples()?;
 
         let leaders = |world: &Self| {
-            let nodes = world.nodes.iter().filter_map(SimNode::running_parts).map(|parts| {
+            let nodes = world.nodes.iter().filter_map(SimNode::running_node_components).map(|parts| {
                 let led = parts
                     .context
                     .running_shards()
@@ -33,11 +33,11 @@ impl World {
         })?;
 
         for _ in 0..120 {
-            self.run_with_clients(500)?;
+            self.simulate_with_client_traffic(500)?;
         }
         let before = leaders(self);
         for _ in 0..60 {
-            self.run_with_clients(500)?;
+            self.simulate_with_client_traffic(500)?;
         }
         let after = leaders(self);
 
@@ -53,12 +53,12 @@ impl World {
     /// in between.
     pub(crate) fn diverge_one_replica(&mut self, victim_is_leader: bool) -> CheckResult {
         self.bootstrap_cluster()?;
-        self.settle_and_verify()?;
+        self.await_convergence_and_verify_samples()?;
 
         self.skip_tick_checks = true;
         let victim = self.nodes.iter().find_map(|node| {
             let (_, handle) = node
-                .running_parts()?
+                .running_node_components()?
                 .local
                 .ready_shards()
                 .into_iter()
@@ -67,17 +67,18 @@ impl World {
         });
         let (victim_index, handle) = victim.ok_or("no replica has the requested role")?;
 
-        // At the diverging index the other replicas apply a different retention floor, so later
-        // entries are valid for both states. The leader plans its entry first.
+        // At one log index the victim applies a different retention cutoff than the other replicas,
+        // so that later entries are valid for both states. The leader builds its entry before the
+        // victim diverges.
         let leader = self.nodes.iter().find_map(|node| {
-            let led = node.running_parts()?.local.ready_shards().into_iter();
+            let led = node.running_node_components()?.local.ready_shards().into_iter();
             led.filter_map(|(_, led)| Some((node.index, led.group.leader_term()?, led))).next()
         });
         let (leader_index, term, leader_handle) = leader.ok_or("the shard has no leader")?;
-        let correct_entry = leader_handle.shard.plan_retention_floor(1, 1);
+        let correct_entry = leader_handle.shard.build_retention_floor_entry(1, 1);
 
-        let (index, mark) = handle.shard.applied_mark();
-        let diverging_entry = handle.shard.plan_retention_floor(2, 1);
+        let (index, mark) = handle.shard.applied_raft_state();
+        let diverging_entry = handle.shard.build_retention_floor_entry(2, 1);
         let applied = handle.shard.apply_entry(LogIndex(index.0 + 1), &diverging_entry, &mark);
         applied.map_err(|error| error.to_string())?;
         drop(handle);
@@ -90,13 +91,13 @@ impl World {
 
         let is_quarantined = |world: &Self| {
             let status = world.nodes[victim_index]
-                .running_parts()
-                .map(|parts| crate::shard::status::local_status(&parts.local));
+                .running_node_components()
+                .map(|parts| crate::shard::status::local_node_status(&parts.local));
             status.is_some_and(|status| status.replicas.values().any(|view| view.quarantined && view.failed))
         };
         self.wait_until("the diverged replica is quarantined", |world| is_quarantined(world))?;
 
-        let parts = self.nodes[victim_index].running_parts().ok_or("the node has stopped")?;
+        let parts = self.nodes[victim_index].running_node_components().ok_or("the node has stopped")?;
         if crate::shard::readiness::unready_reason(&parts.local)
             .is_none_or(|reason| !reason.contains("quarantine"))
         {
@@ -115,12 +116,12 @@ impl World {
 
         self.nodes[victim_index].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
         self.start_node(victim_index)?;
-        self.settle_and_verify()?;
+        self.await_convergence_and_verify_samples()?;
         if is_quarantined(self) {
             return Err("the replica is still quarantined".to_owned());
         }
 
-        let parts = self.nodes[victim_index].running_parts().ok_or("the node has stopped")?;
+        let parts = self.nodes[victim_index].running_node_components().ok_or("the node has stopped")?;
         let saved =
             std::fs::read_dir(parts.context.data_dir.dir().join("quarantine")).map_err(|e| e.to_string())?;
         let saved: Vec<_> = saved.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
@@ -135,18 +136,18 @@ impl World {
     /// node returns. Fails if any acknowledged write is missing, then or later.
     pub(crate) fn restore_stale_disk_while_witness_is_down(&mut self, trusts_disk: bool) -> CheckResult {
         self.bootstrap_cluster()?;
-        self.settle_and_verify()?;
+        self.await_convergence_and_verify_samples()?;
 
         let [stale, witness, lagging] = [0, 1, 2];
         self.nodes[stale].trusts_disk = trusts_disk;
         self.nodes[stale].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
         let backup = self.nodes[stale].back_up_disk();
         self.start_node(stale)?;
-        self.settle_and_verify()?;
+        self.await_convergence_and_verify_samples()?;
 
         self.nodes[lagging].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
         let acked = self.history.acked;
-        self.run_with_clients(10_000)?;
+        self.simulate_with_client_traffic(10_000)?;
         if self.history.acked < acked + 10 {
             return Err(format!(
                 "only {} writes were acknowledged by two of the three nodes",
@@ -161,11 +162,11 @@ impl World {
         self.start_node(stale)?;
         self.start_node(lagging)?;
         // Run long enough for the two running nodes to elect a leader and serve reads.
-        self.run_with_clients(10_000)?;
+        self.simulate_with_client_traffic(10_000)?;
 
         self.start_node(witness)?;
-        self.settle_and_verify()?;
-        match self.nodes[stale].stale_disk_detections() {
+        self.await_convergence_and_verify_samples()?;
+        match self.nodes[stale].stale_disk_detection_count() {
             0 => Err("the stale disk was not detected".to_owned()),
             _ => Ok(()),
         }

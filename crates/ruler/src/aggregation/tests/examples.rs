@@ -30,11 +30,11 @@ async fn all_outputs_are_computed_for_floats_and_histograms() {
         world.insert_sample(&pod_labels("c"), START + 1000, value(f64::NAN));
 
         let outputs = AggregationOutput::ALL.map(|(output, _)| output);
-        world.evaluate_minutes(&aggregation_without_pod(&["m"], &outputs), 1..2).await;
+        world.evaluate_aggregation_each_minute(&aggregation_dropping_pod_label(&["m"], &outputs), 1..2).await;
 
         let actual: Vec<f64> = AggregationOutput::ALL
             .iter()
-            .filter_map(|(_, name)| world.output_values(name).last().copied())
+            .filter_map(|(_, name)| world.aggregation_output_values(name).last().copied())
             .collect();
         let (extremes, ignored) =
             if matches!(value(0.0), Float(_)) { (&[5.0, 5030.0][..], 1) } else { (&[][..], 5) };
@@ -64,20 +64,21 @@ async fn first_sample_counts_as_increase_only_if_the_counter_is_new() {
         (vec![&replica], 1, 900.0, 901.0, 901.0, 0),
         (vec![&renamed, &other_id], 3, 900.0, 901.0, 901.0, 0),
     ] {
-        let spec =
-            edited_aggregation(&aggregation_without_pod(&["m"], &[Total]), |spec| spec.by = Some(Vec::new()));
+        let spec = edited_aggregation(&aggregation_dropping_pod_label(&["m"], &[Total]), |spec| {
+            spec.by = Some(Vec::new())
+        });
         let mut world = Harness::default();
         for (labels, age) in ended.iter().flat_map(|labels| (0..old_samples).map(move |age| (labels, age))) {
             world.insert_sample(labels, START + 55_000 - age * 15_000, Float(880.0));
         }
-        world.evaluate_minutes(&spec, 1..2).await;
-        let before = world.last_total().max(0.0);
+        world.evaluate_aggregation_each_minute(&spec, 1..2).await;
+        let before = world.last_value_of_total_output().max(0.0);
 
         world.insert_sample(&new, START + 70_000, Float(first));
         world.insert_sample(&new, START + 85_000, Float(second));
-        world.evaluate_minutes(&spec, 2..3).await;
+        world.evaluate_aggregation_each_minute(&spec, 2..3).await;
         assert_eq!(
-            (world.last_total() - before, world.skipped_first_values),
+            (world.last_value_of_total_output() - before, world.skipped_first_values),
             (rise, skipped),
             "{ended:?} {first}"
         );
@@ -86,125 +87,161 @@ async fn first_sample_counts_as_increase_only_if_the_counter_is_new() {
 
 #[tokio::test]
 async fn a_counter_that_continues_after_its_deletion_is_not_new() {
-    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter(&pod_labels("a"), -99..1);
-    world.evaluate_minutes(&spec, 0..1).await;
+    world.write_counter_samples(&pod_labels("a"), -99..1);
+    world.evaluate_aggregation_each_minute(&spec, 0..1).await;
     world.store.0.get_mut().series.remove(&pod_labels("a"));
-    world.evaluate_minutes(&spec, 1..2).await;
+    world.evaluate_aggregation_each_minute(&spec, 1..2).await;
 
     world.insert_sample(&pod_labels("a"), START + 90_000, Float(100.0));
-    world.write_counter(&pod_labels("a"), 3..5);
-    world.write_counter(&pod_labels("new"), 3..4);
-    world.evaluate_minutes(&spec, 2..5).await;
-    assert_eq!(world.last_total(), 103.0);
+    world.write_counter_samples(&pod_labels("a"), 3..5);
+    world.write_counter_samples(&pod_labels("new"), 3..4);
+    world.evaluate_aggregation_each_minute(&spec, 2..5).await;
+    assert_eq!(world.last_value_of_total_output(), 103.0);
 }
 
 #[tokio::test]
 async fn switching_inputs_never_lowers_the_total_and_retains_the_new_inputs() {
     for is_edit in [true, false] {
-        let blue = aggregation_without_pod(&["m{pod='blue'}"], &[Total]);
+        let blue = aggregation_dropping_pod_label(&["m{pod='blue'}"], &[Total]);
         let mut world = Harness::default();
-        world.write_counter(&pod_labels("blue"), -3 * DAY_MINUTES + 1..1);
-        world.write_counter(&pod_labels("green"), -2 * DAY_MINUTES..-2 * DAY_MINUTES + 9);
+        world.write_counter_samples(&pod_labels("blue"), -3 * DAY_MINUTES + 1..1);
+        world.write_counter_samples(&pod_labels("green"), -2 * DAY_MINUTES..-2 * DAY_MINUTES + 9);
         world.insert_sample(&pod_labels("green"), START - 5000, Float(9.0));
         world.insert_sample(&pod_labels("green"), START - 2 * DAY + 30_000, Float(50.0));
-        world.evaluate_minutes(&blue, 0..5).await;
+        world.evaluate_aggregation_each_minute(&blue, 0..5).await;
 
-        let green = edited_aggregation(&aggregation_without_pod(&["m{pod='green'}"], &[Total]), |spec| {
-            spec.siblings.extend((!is_edit).then(|| blue.output_settings_hash()))
-        });
-        world.evaluate_minutes(&green, 5..10).await;
-        assert!(world.last_total() >= 4320.0 && world.retained_input_days(&green) >= 2, "{is_edit}");
+        let green =
+            edited_aggregation(&aggregation_dropping_pod_label(&["m{pod='green'}"], &[Total]), |spec| {
+                spec.siblings.extend((!is_edit).then(|| blue.output_settings_hash()))
+            });
+        world.evaluate_aggregation_each_minute(&green, 5..10).await;
+        assert!(
+            world.last_value_of_total_output() >= 4320.0
+                && world.input_days_protected_from_expiry(&green) >= 2,
+            "{is_edit}"
+        );
     }
 }
 
 #[tokio::test]
 async fn large_first_counter_value_counts_in_the_interval_of_the_second_sample() {
-    let spec = aggregation_without_pod(&["m"], &[Increase]);
+    let spec = aggregation_dropping_pod_label(&["m"], &[Increase]);
     let mut world = Harness::default();
     world.insert_sample(&pod_labels("a"), START - 1000, Float(5e4));
-    world.evaluate_minutes(&spec, 0..1).await;
+    world.evaluate_aggregation_each_minute(&spec, 0..1).await;
     world.insert_sample(&pod_labels("a"), START + 14_000, Float(1e5));
-    world.evaluate_minutes(&spec, 1..2).await;
-    assert_eq!(world.output_values("increase"), [0.0, 1e5]);
+    world.evaluate_aggregation_each_minute(&spec, 1..2).await;
+    assert_eq!(world.aggregation_output_values("increase"), [0.0, 1e5]);
 }
 
 #[tokio::test]
-async fn inputs_expire_only_after_their_outputs_are_stored() {
-    let spec = aggregation_without_pod(&["m"], &[Total]);
+async fn aggregation_inputs_expire_only_after_their_outputs_are_stored() {
+    let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter(&pod_labels("a"), -5 * DAY_MINUTES..1);
+    world.write_counter_samples(&pod_labels("a"), -5 * DAY_MINUTES..1);
     world.store.0.get_mut().rejects_writes = true;
-    world.evaluate_at(&spec, 0).await;
+    world.evaluate_aggregation_at_minute(&spec, 0).await;
     assert_eq!(world.error.as_deref(), Some("over the limit"));
-    assert!(world.retained_input_days(&spec) > 5);
+    assert!(world.input_days_protected_from_expiry(&spec) > 5);
 
     world.store.0.get_mut().rejects_writes = false;
     for minute in 1..15 {
-        world.evaluate_at(&spec, minute).await;
+        world.evaluate_aggregation_at_minute(&spec, minute).await;
     }
-    assert_eq!((&world.error, world.last_total(), world.retained_input_days(&spec)), (&None, 7201.0, 0));
-    assert_eq!(world.output_values("total").len(), 7200 + 15);
+    assert_eq!(
+        (&world.error, world.last_value_of_total_output(), world.input_days_protected_from_expiry(&spec)),
+        (&None, 7201.0, 0)
+    );
+    assert_eq!(world.aggregation_output_values("total").len(), 7200 + 15);
 }
 
 #[tokio::test]
 async fn samples_that_are_too_late_are_counted_and_kept_until_settle_is_raised() {
-    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter(&pod_labels("a"), -DAY_MINUTES..1);
-    world.evaluate_minutes(&spec, 0..1).await;
-    world.write_counter(&pod_labels("late"), -300..-290);
-    world.write_counter(&pod_labels("imported"), -3 * DAY_MINUTES..-3 * DAY_MINUTES + 5);
-    world.evaluate_minutes(&spec, 1..10).await;
-    assert_eq!((world.last_total(), world.late_samples, world.retained_input_days(&spec)), (1441.0, 15, 3));
+    world.write_counter_samples(&pod_labels("a"), -DAY_MINUTES..1);
+    world.evaluate_aggregation_each_minute(&spec, 0..1).await;
+    world.write_counter_samples(&pod_labels("late"), -300..-290);
+    world.write_counter_samples(&pod_labels("imported"), -3 * DAY_MINUTES..-3 * DAY_MINUTES + 5);
+    world.evaluate_aggregation_each_minute(&spec, 1..10).await;
+    assert_eq!(
+        (
+            world.last_value_of_total_output(),
+            world.late_samples,
+            world.input_days_protected_from_expiry(&spec)
+        ),
+        (1441.0, 15, 3)
+    );
 
     let spec = edited_aggregation(&spec, |spec| spec.settle = 4 * DAY);
-    world.evaluate_minutes(&spec, 10..12).await;
-    assert_eq!((world.last_total(), world.late_samples, world.retained_input_days(&spec)), (1456.0, 15, 0));
+    world.evaluate_aggregation_each_minute(&spec, 10..12).await;
+    assert_eq!(
+        (
+            world.last_value_of_total_output(),
+            world.late_samples,
+            world.input_days_protected_from_expiry(&spec)
+        ),
+        (1456.0, 15, 0)
+    );
 }
 
 #[tokio::test]
 async fn backlog_is_aggregated_after_an_outage_longer_than_settle() {
-    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter(&pod_labels("a"), 0..1);
-    world.evaluate_minutes(&spec, 0..1).await;
-    world.evaluate_minutes(&spec, 300..320).await;
-    world.write_counter(&pod_labels("a"), 1..321);
-    world.evaluate_minutes(&spec, 320..321).await;
-    assert_eq!((world.last_total(), world.late_samples, world.output_values("total").len()), (321.0, 0, 321));
+    world.write_counter_samples(&pod_labels("a"), 0..1);
+    world.evaluate_aggregation_each_minute(&spec, 0..1).await;
+    world.evaluate_aggregation_each_minute(&spec, 300..320).await;
+    world.write_counter_samples(&pod_labels("a"), 1..321);
+    world.evaluate_aggregation_each_minute(&spec, 320..321).await;
+    assert_eq!(
+        (
+            world.last_value_of_total_output(),
+            world.late_samples,
+            world.aggregation_output_values("total").len()
+        ),
+        (321.0, 0, 321)
+    );
 }
 
 #[tokio::test]
 async fn deleting_inputs_does_not_change_their_outputs() {
-    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter(&pod_labels("a"), -99..1);
-    world.write_counter(&pod_labels("b"), -99..1);
-    world.evaluate_minutes(&spec, 0..1).await;
+    world.write_counter_samples(&pod_labels("a"), -99..1);
+    world.write_counter_samples(&pod_labels("b"), -99..1);
+    world.evaluate_aggregation_each_minute(&spec, 0..1).await;
     world.store.0.get_mut().series.remove(&pod_labels("b"));
     for minute in 1..4 {
-        world.write_counter(&pod_labels("a"), minute..minute + 1);
-        world.evaluate_minutes(&spec, minute..minute + 1).await;
+        world.write_counter_samples(&pod_labels("a"), minute..minute + 1);
+        world.evaluate_aggregation_each_minute(&spec, minute..minute + 1).await;
     }
-    assert_eq!(world.last_total(), 203.0);
+    assert_eq!(world.last_value_of_total_output(), 203.0);
 }
 
 #[tokio::test]
 async fn narrowed_aggregation_continues_its_total_and_counts_late_samples() {
-    let wide = aggregation_without_pod(&["m"], &[Total]);
-    let narrow = aggregation_without_pod(&["m{pod='a'}"], &[Total]);
+    let wide = aggregation_dropping_pod_label(&["m"], &[Total]);
+    let narrow = aggregation_dropping_pod_label(&["m{pod='a'}"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter(&pod_labels("a"), -999..-9);
-    world.write_counter(&pod_labels("b"), -999..1);
-    world.evaluate_minutes(&wide, 0..1).await;
-    assert_eq!(world.last_total(), 1990.0);
+    world.write_counter_samples(&pod_labels("a"), -999..-9);
+    world.write_counter_samples(&pod_labels("b"), -999..1);
+    world.evaluate_aggregation_each_minute(&wide, 0..1).await;
+    assert_eq!(world.last_value_of_total_output(), 1990.0);
 
-    world.write_counter(&pod_labels("a"), -9..6);
-    world.write_counter(&pod_labels("b"), 1..6);
-    world.evaluate_minutes(&narrow, 1..6).await;
-    assert_eq!((world.last_total(), world.late_samples, world.retained_input_days(&narrow)), (2005.0, 0, 0));
+    world.write_counter_samples(&pod_labels("a"), -9..6);
+    world.write_counter_samples(&pod_labels("b"), 1..6);
+    world.evaluate_aggregation_each_minute(&narrow, 1..6).await;
+    assert_eq!(
+        (
+            world.last_value_of_total_output(),
+            world.late_samples,
+            world.input_days_protected_from_expiry(&narrow)
+        ),
+        (2005.0, 0, 0)
+    );
 }
 
 fn relabel_rule(action: relabel::Action, source: &str, regex: &str) -> RelabelRule {
@@ -218,99 +255,109 @@ fn relabel_rule(action: relabel::Action, source: &str, regex: &str) -> RelabelRu
 
 #[tokio::test]
 async fn late_samples_use_the_relabeling_that_applied_at_their_timestamp() {
-    let plain = aggregation_without_pod(&["m"], &[Total, Increase]);
+    let plain = aggregation_dropping_pod_label(&["m"], &[Total, Increase]);
     let dropping = edited_aggregation(&plain, |spec| {
         spec.input_relabeling = vec![relabel_rule(relabel::Action::Drop, "pod", "b")]
     });
 
     let mut world = Harness::default();
-    world.write_counter(&pod_labels("a"), -999..-99);
-    world.write_counter(&pod_labels("b"), -999..-9);
-    world.evaluate_minutes(&plain, 0..1).await;
-    world.evaluate_minutes(&dropping, 1..6).await;
+    world.write_counter_samples(&pod_labels("a"), -999..-99);
+    world.write_counter_samples(&pod_labels("b"), -999..-9);
+    world.evaluate_aggregation_each_minute(&plain, 0..1).await;
+    world.evaluate_aggregation_each_minute(&dropping, 1..6).await;
     // The relabeling edit is reverted, and then the senders of both pods deliver their late
     // samples.
-    world.evaluate_minutes(&plain, 6..9).await;
-    assert_eq!(world.last_total(), 1890.0);
+    world.evaluate_aggregation_each_minute(&plain, 6..9).await;
+    assert_eq!(world.last_value_of_total_output(), 1890.0);
 
-    world.write_counter(&pod_labels("a"), -99..12);
-    world.write_counter(&pod_labels("b"), -9..12);
-    world.evaluate_minutes(&plain, 9..12).await;
-    assert_eq!((world.last_total(), world.late_samples), (1011.0 + 1006.0, 0));
-    let increases = world.output_values("increase");
+    world.write_counter_samples(&pod_labels("a"), -99..12);
+    world.write_counter_samples(&pod_labels("b"), -9..12);
+    world.evaluate_aggregation_each_minute(&plain, 9..12).await;
+    assert_eq!((world.last_value_of_total_output(), world.late_samples), (1011.0 + 1006.0, 0));
+    let increases = world.aggregation_output_values("increase");
     assert_eq!(increases.len(), 1011);
     assert_eq!(increases[998..1007], [2.0, 2.0, 1.0, 1.0, 1.0, 1.0, 1.0, 2.0, 2.0]);
 }
 
 #[tokio::test]
 async fn late_samples_update_the_output_series_from_before_a_relabeling_edit() {
-    let plain = aggregation_without_pod(&["m"], &[Total]);
+    let plain = aggregation_dropping_pod_label(&["m"], &[Total]);
     let renaming = edited_aggregation(&plain, |spec| {
         spec.output_relabeling = vec![relabel_rule(relabel::Action::Replace, "team", "")]
     });
 
     let mut world = Harness::default();
-    world.write_counter(&pod_labels("a"), -999..-59);
-    world.evaluate_minutes(&plain, 0..1).await;
-    world.evaluate_minutes(&renaming, 1..4).await;
+    world.write_counter_samples(&pod_labels("a"), -999..-59);
+    world.evaluate_aggregation_each_minute(&plain, 0..1).await;
+    world.evaluate_aggregation_each_minute(&renaming, 1..4).await;
 
-    world.write_counter(&pod_labels("a"), -59..6);
-    world.evaluate_minutes(&renaming, 4..6).await;
+    world.write_counter_samples(&pod_labels("a"), -59..6);
+    world.evaluate_aggregation_each_minute(&renaming, 4..6).await;
 
     let renamed = world.series_values(
         &Labels::empty().with_label(METRIC_NAME, "m:1m_without_pod_total").with_label("team", "new"),
     );
     assert_eq!(
-        (world.last_total(), renamed.len(), renamed[1004].1, world.late_samples),
+        (world.last_value_of_total_output(), renamed.len(), renamed[1004].1, world.late_samples),
         (1000.0, 1005, 1005.0, 0)
     );
-    assert_eq!(world.retained_input_days(&renaming), 0);
+    assert_eq!(world.input_days_protected_from_expiry(&renaming), 0);
 }
 
 #[tokio::test]
 async fn inputs_that_an_earlier_relabeling_dropped_do_not_expire() {
-    let plain = aggregation_without_pod(&["m"], &[Total]);
+    let plain = aggregation_dropping_pod_label(&["m"], &[Total]);
     let dropping = edited_aggregation(&plain, |spec| {
         spec.input_relabeling = vec![relabel_rule(relabel::Action::Drop, "pod", "b")]
     });
     let mut world = Harness::default();
-    world.write_counter(&pod_labels("a"), -2 * DAY_MINUTES + 1..1);
-    world.write_counter(&pod_labels("b"), -2 * DAY_MINUTES + 1..1);
-    world.evaluate_minutes(&dropping, 0..1).await;
-    world.evaluate_minutes(&plain, 1..4).await;
-    assert_eq!((world.last_total(), world.retained_input_days(&plain)), (2880.0, 2));
+    world.write_counter_samples(&pod_labels("a"), -2 * DAY_MINUTES + 1..1);
+    world.write_counter_samples(&pod_labels("b"), -2 * DAY_MINUTES + 1..1);
+    world.evaluate_aggregation_each_minute(&dropping, 0..1).await;
+    world.evaluate_aggregation_each_minute(&plain, 1..4).await;
+    assert_eq!(
+        (world.last_value_of_total_output(), world.input_days_protected_from_expiry(&plain)),
+        (2880.0, 2)
+    );
 }
 
 #[tokio::test]
 async fn inputs_added_by_an_edit_are_retained_if_past_outputs_omit_them() {
-    let narrow = aggregation_without_pod(&["m{pod='a'}"], &[Total]);
+    let narrow = aggregation_dropping_pod_label(&["m{pod='a'}"], &[Total]);
     let mut world = Harness::default();
     let other = pod_labels("a").with_label(METRIC_NAME, "n");
     for labels in [pod_labels("a"), pod_labels("b"), other] {
-        world.write_counter(&labels, -2 * DAY_MINUTES + 1..1);
+        world.write_counter_samples(&labels, -2 * DAY_MINUTES + 1..1);
     }
-    world.evaluate_minutes(&narrow, 0..1).await;
+    world.evaluate_aggregation_each_minute(&narrow, 0..1).await;
 
-    let more_metrics = aggregation_without_pod(&["m{pod='a'}", "n"], &[Total]);
-    world.evaluate_minutes(&more_metrics, 1..4).await;
+    let more_metrics = aggregation_dropping_pod_label(&["m{pod='a'}", "n"], &[Total]);
+    world.evaluate_aggregation_each_minute(&more_metrics, 1..4).await;
     let added = world.series_values(&Labels::empty().with_label(METRIC_NAME, "n:1m_without_pod_total"));
     assert_eq!(
-        (world.last_total(), added.last().unwrap().1, world.retained_input_days(&more_metrics)),
+        (
+            world.last_value_of_total_output(),
+            added.last().unwrap().1,
+            world.input_days_protected_from_expiry(&more_metrics)
+        ),
         (2880.0, 2880.0, 0)
     );
 
-    let more_pods = aggregation_without_pod(&["m", "n"], &[Total]);
-    world.evaluate_minutes(&more_pods, 4..7).await;
-    assert_eq!((world.last_total(), world.retained_input_days(&more_pods)), (2880.0 + 177.0, 2));
+    let more_pods = aggregation_dropping_pod_label(&["m", "n"], &[Total]);
+    world.evaluate_aggregation_each_minute(&more_pods, 4..7).await;
+    assert_eq!(
+        (world.last_value_of_total_output(), world.input_days_protected_from_expiry(&more_pods)),
+        (2880.0 + 177.0, 2)
+    );
 }
 
 #[tokio::test]
-async fn total_of_an_earlier_version_continues_from_its_settled_series() {
-    let spec = aggregation_without_pod(&["m"], &[Total]);
+async fn aggregated_total_continues_from_state_stored_by_an_earlier_version() {
+    let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
     let output =
         |suffix: &str| Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_total{suffix}"));
-    world.write_counter(&pod_labels("a"), -29..1);
+    world.write_counter_samples(&pod_labels("a"), -29..1);
     for minute in -30..0 {
         world.insert_sample(&output(""), START + minute * MINUTE, Float(5028.0 + minute as f64));
     }
@@ -322,55 +369,62 @@ async fn total_of_an_earlier_version_continues_from_its_settled_series() {
         .keys
         .insert("legacy".into(), format!("[{}, []]", START - 16 * MINUTE).into_bytes());
 
-    world.evaluate_minutes(&spec, 0..1).await;
-    assert_eq!(world.last_total(), 5030.0);
+    world.evaluate_aggregation_each_minute(&spec, 0..1).await;
+    assert_eq!(world.last_value_of_total_output(), 5030.0);
 }
 
 #[tokio::test]
 async fn chained_aggregation_is_recomputed_when_upstream_outputs_change() {
-    let first = aggregation_without_pod(&["m"], &[Total]);
-    let second = edited_aggregation(&aggregation_without_pod(&["m:1m_without_pod_total"], &[Max]), |spec| {
-        spec.without.clear()
-    });
+    let first = aggregation_dropping_pod_label(&["m"], &[Total]);
+    let second =
+        edited_aggregation(&aggregation_dropping_pod_label(&["m:1m_without_pod_total"], &[Max]), |spec| {
+            spec.without.clear()
+        });
     let mut world = Harness::default();
     let mut other_cache = AggregationCache::default();
-    world.write_counter(&pod_labels("a"), -9..1);
+    world.write_counter_samples(&pod_labels("a"), -9..1);
 
     for minute in 0..3 {
-        world.write_counter(&pod_labels("b"), minute - 9..minute - 8);
-        world.evaluate_minutes(&first, minute..minute + 1).await;
+        world.write_counter_samples(&pod_labels("b"), minute - 9..minute - 8);
+        world.evaluate_aggregation_each_minute(&first, minute..minute + 1).await;
         std::mem::swap(&mut world.cache, &mut other_cache);
-        world.evaluate_minutes(&second, minute..minute + 1).await;
+        world.evaluate_aggregation_each_minute(&second, minute..minute + 1).await;
         std::mem::swap(&mut world.cache, &mut other_cache);
     }
 
     let maxima =
         world.series_values(&Labels::empty().with_label(METRIC_NAME, "m:1m_without_pod_total:1m_max"));
-    assert_eq!(Vec::from_iter(maxima.into_iter().map(|(_, value)| value)), world.output_values("total"));
+    assert_eq!(
+        Vec::from_iter(maxima.into_iter().map(|(_, value)| value)),
+        world.aggregation_output_values("total")
+    );
 }
 
 #[tokio::test]
 async fn output_with_another_writer_is_an_error_and_its_inputs_are_retained() {
-    let spec = aggregation_without_pod(&["m"], &[Total]);
+    let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    world.write_counter(&pod_labels("a"), 0..2);
-    world.evaluate_minutes(&spec, 0..1).await;
+    world.write_counter_samples(&pod_labels("a"), 0..2);
+    world.evaluate_aggregation_each_minute(&spec, 0..1).await;
 
     world.insert_sample(
         &Labels::empty().with_label(METRIC_NAME, "m:1m_without_pod_total"),
         START + MINUTE,
         Float(9.0),
     );
-    world.evaluate_at(&spec, 1).await;
+    world.evaluate_aggregation_at_minute(&spec, 1).await;
     assert!(
         world.error.as_ref().is_some_and(|error| error.starts_with("another entry")),
         "{:?}",
         world.error
     );
 
-    world.evaluate_minutes(&spec, 2 * DAY_MINUTES..2 * DAY_MINUTES + 1).await;
+    world.evaluate_aggregation_each_minute(&spec, 2 * DAY_MINUTES..2 * DAY_MINUTES + 1).await;
     let checkpoint = world.store.get(&spec.checkpoint_key(&TenantId::anonymous())).unwrap().unwrap();
-    assert_eq!(checkpoint::Checkpoint::decode(&checkpoint).unwrap().first_output_gap(), Some(START));
+    assert_eq!(
+        checkpoint::Checkpoint::decode(&checkpoint).unwrap().earliest_time_with_missing_output(),
+        Some(START)
+    );
 }
 
 #[test]
@@ -380,14 +434,14 @@ fn by_keeps_the_buckets_of_classic_histograms() {
     let kept =
         Labels::empty().with_label(METRIC_NAME, "m_bucket").with_label("job", "a").with_label("le", "1");
     assert_eq!(
-        (spec.group_labels(&kept.with_label("pod", "b")), spec.name_suffix()),
+        (spec.grouping_labels_of_input(&kept.with_label("pod", "b")), spec.output_metric_name_suffix()),
         (Some(kept), ":60s_by_job".into())
     );
 }
 
 #[test]
 fn a_rule_that_reads_expired_inputs_gets_a_warning() {
-    let aggregation = edited_aggregation(&aggregation_without_pod(&["m"], &[Total]), |spec| {
+    let aggregation = edited_aggregation(&aggregation_dropping_pod_label(&["m"], &[Total]), |spec| {
         (spec.name, spec.keep_input_for) = ("entry".into(), DAY)
     });
 
@@ -403,6 +457,6 @@ fn a_rule_that_reads_expired_inputs_gets_a_warning() {
         let mut groups =
             crate::load_rule_groups_from_text("f", &text, defaults, &ParseOptions::default()).unwrap();
         groups.push(aggregation.to_rule_group(&TenantId::anonymous()).unwrap());
-        assert_eq!(retention_warnings(&groups).len(), warnings, "{expr}");
+        assert_eq!(warnings_for_rules_reading_expired_inputs(&groups).len(), warnings, "{expr}");
     }
 }

@@ -13,7 +13,7 @@ use model::seam::{BoxFuture, SeriesData};
 use model::watermark::Watermark;
 use parking_lot::Mutex;
 
-use super::evaluate::{EvaluationTarget, Report, evaluate_aggregation};
+use super::evaluate::{EvaluationTarget, Report, evaluate_stream_aggregation};
 use super::store::{AggregationStore, WriteMode};
 use super::sum::Point;
 use super::*;
@@ -35,7 +35,7 @@ struct Contents {
 }
 
 impl Contents {
-    fn crash_if_due(&mut self) -> Result<(), Failure> {
+    fn simulate_crash_if_due(&mut self) -> Result<(), Failure> {
         match &mut self.steps_before_crash {
             Some(0) => return Err(Failure::internal("crashed")),
             Some(left) => *left -= 1,
@@ -63,7 +63,7 @@ impl AggregationStore for MemoryStore {
         contents.reads += 1;
         for (position, matchers) in selectors.iter().enumerate() {
             for (labels, samples) in
-                contents.series.iter().filter(|(labels, _)| matches_all(matchers, labels))
+                contents.series.iter().filter(|(labels, _)| labels_match_all_matchers(matchers, labels))
             {
                 let mut data = SeriesData { labels: labels.clone(), ..SeriesData::default() };
                 for (time, value) in samples.range(range.after + 1..=range.until) {
@@ -87,8 +87,10 @@ impl AggregationStore for MemoryStore {
         range: TimeRange,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
         let contents = self.0.lock();
-        let mut series =
-            contents.series.iter().filter(|(labels, _)| selectors.iter().any(|m| matches_all(m, labels)));
+        let mut series = contents
+            .series
+            .iter()
+            .filter(|(labels, _)| selectors.iter().any(|m| labels_match_all_matchers(m, labels)));
         ready_future(Ok(
             series.any(|(_, samples)| samples.range(range.after + 1..=range.until).next().is_some())
         ))
@@ -101,7 +103,7 @@ impl AggregationStore for MemoryStore {
     ) -> BoxFuture<'_, Result<Option<String>, Failure>> {
         let write = || {
             let mut contents = self.0.lock();
-            contents.crash_if_due()?;
+            contents.simulate_crash_if_due()?;
             if contents.rejects_writes {
                 return Ok(Some("over the limit".to_owned()));
             }
@@ -114,7 +116,7 @@ impl AggregationStore for MemoryStore {
                         .or_default()
                         .retain(|time, _| !range.contains(*time));
                 }
-                contents.crash_if_due()?;
+                contents.simulate_crash_if_due()?;
                 let samples = contents.series.entry(labels).or_default();
                 for (time, value) in points {
                     samples.entry(time).or_insert(value);
@@ -129,7 +131,7 @@ impl AggregationStore for MemoryStore {
         Ok(self.0.lock().keys.get(key).cloned())
     }
 
-    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    fn list_entries_with_key_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         Ok(self.0.lock().keys.clone().into_iter().filter(|(key, _)| key.starts_with(prefix)).collect())
     }
 
@@ -141,12 +143,14 @@ impl AggregationStore for MemoryStore {
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let mut contents = self.0.lock();
         ready_future(
-            contents.crash_if_due().map(|()| assert_eq!(contents.keys.insert(key, new_value), expected)),
+            contents
+                .simulate_crash_if_due()
+                .map(|()| assert_eq!(contents.keys.insert(key, new_value), expected)),
         )
     }
 
     /// Returns a simulated duration of the evaluation: 50 ms for each read so far.
-    fn evaluation_elapsed(&self) -> Duration {
+    fn time_since_evaluation_start(&self) -> Duration {
         Duration::from_millis(50 * self.0.lock().reads)
     }
 }
@@ -173,25 +177,35 @@ impl Harness {
 
     /// Writes a counter sample in each of `minutes`. The counter rises by 1 per minute, and starts
     /// at 1 if it is new.
-    fn write_counter(&mut self, labels: &Labels, minutes: std::ops::Range<i64>) {
+    fn write_counter_samples(&mut self, labels: &Labels, minutes: std::ops::Range<i64>) {
         let before = self.series_values(labels).last().map_or(0.0, |(_, value)| *value);
         for (count, minute) in (1..).zip(minutes) {
             self.insert_sample(labels, START + minute * MINUTE - 10_000, Float(before + f64::from(count)));
         }
     }
 
-    async fn evaluate_at(&mut self, spec: &Arc<Aggregation>, minute: i64) {
+    async fn evaluate_aggregation_at_minute(&mut self, spec: &Arc<Aggregation>, minute: i64) {
         let tenant = TenantId::anonymous();
         let mut report = Report::default();
         let target = EvaluationTarget { spec, tenant: &tenant, legacy_key: "legacy" };
         self.store.0.get_mut().reads = 0;
 
-        let mut outcome =
-            evaluate_aggregation(&self.store, target, START + minute * MINUTE, &mut self.cache, &mut report)
-                .await;
+        let mut outcome = evaluate_stream_aggregation(
+            &self.store,
+            target,
+            START + minute * MINUTE,
+            &mut self.cache,
+            &mut report,
+        )
+        .await;
         if let Ok(checkpoint) = &outcome {
             let published = spec
-                .publish_watermark(&self.store, &tenant, checkpoint, (&BTreeSet::new(), BTreeSet::new()))
+                .publish_input_expiry_watermark(
+                    &self.store,
+                    &tenant,
+                    checkpoint,
+                    (&BTreeSet::new(), BTreeSet::new()),
+                )
                 .await;
             outcome = published.and(outcome);
         }
@@ -202,9 +216,13 @@ impl Harness {
         self.error = outcome.err().map(|failure| failure.message).or(report.output_error);
     }
 
-    async fn evaluate_minutes(&mut self, spec: &Arc<Aggregation>, minutes: std::ops::Range<i64>) {
+    async fn evaluate_aggregation_each_minute(
+        &mut self,
+        spec: &Arc<Aggregation>,
+        minutes: std::ops::Range<i64>,
+    ) {
         for minute in minutes {
-            self.evaluate_at(spec, minute).await;
+            self.evaluate_aggregation_at_minute(spec, minute).await;
             assert_eq!(self.error, None, "minute {minute}");
         }
     }
@@ -218,27 +236,29 @@ impl Harness {
         samples.map(|(time, value)| (*time, value.value_or_count())).collect()
     }
 
-    fn output_values(&self, name: &str) -> Vec<f64> {
+    fn aggregation_output_values(&self, name: &str) -> Vec<f64> {
         let labels = Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_{name}"));
         self.series_values(&labels).into_iter().map(|(_, value)| value).collect()
     }
 
     /// Returns the last value of the `total` output, and asserts that it never decreased.
-    fn last_total(&self) -> f64 {
-        let values = self.output_values("total");
+    fn last_value_of_total_output(&self) -> f64 {
+        let values = self.aggregation_output_values("total");
         assert!(values.is_sorted(), "{values:?}");
         values.last().copied().unwrap_or(-1.0)
     }
 
-    /// Returns how many days of inputs before yesterday the published watermark protects from
-    /// expiry. Yesterday's inputs are always kept, because they are within the staleness interval.
-    fn retained_input_days(&self, spec: &Aggregation) -> i64 {
-        let bytes = self.store.get(&spec.watermark_key(&TenantId::anonymous())).unwrap().unwrap();
+    /// Returns how many days of input samples before yesterday the aggregation's published
+    /// watermark protects from deletion by retention. Yesterday's inputs are always kept, because
+    /// they are within the staleness interval.
+    fn input_days_protected_from_expiry(&self, spec: &Aggregation) -> i64 {
+        let bytes =
+            self.store.get(&spec.input_expiry_watermark_key(&TenantId::anonymous())).unwrap().unwrap();
         (START - Watermark::decode(&bytes).unwrap().until) / DAY - 1
     }
 }
 
-fn aggregation_without_pod(selectors: &[&str], outputs: &[AggregationOutput]) -> Arc<Aggregation> {
+fn aggregation_dropping_pod_label(selectors: &[&str], outputs: &[AggregationOutput]) -> Arc<Aggregation> {
     let selector =
         |text: &&str| ((*text).to_owned(), promql::parse_selector(text, &ParseOptions::default()).unwrap());
     Arc::new(Aggregation {

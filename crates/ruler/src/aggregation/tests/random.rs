@@ -1,4 +1,5 @@
-//! Compares all outputs with a naive computation, over random arrival orders, delays, resets, outages, crashes, limits and edits.
+//! Compares all aggregated series with a naive computation, over random arrival orders, delays,
+//! resets, outages, crashes, limits and configuration edits.
 
 use super::*;
 use AggregationOutput as Output;
@@ -23,7 +24,7 @@ struct Input {
     samples: Vec<(i64, f64, i64)>,
 }
 
-fn random_input(random: &mut Random, number: usize) -> Input {
+fn random_input_series(random: &mut Random, number: usize) -> Input {
     let labels = pod_labels(&number.to_string()).with_label("job", GROUPS[random.random_below(3) as usize]);
     let mut time =
         START + MINUTES.start * MINUTE + random.random_below((MINUTES.end - MINUTES.start) * MINUTE);
@@ -53,8 +54,9 @@ fn random_input(random: &mut Random, number: usize) -> Input {
     Input { labels, samples }
 }
 
-/// Computes the value of an output at the end of an interval directly from its definition.
-fn naive_output_value(output: Output, series: &[&Input], end: i64) -> Option<f64> {
+/// Computes the value of the aggregation `output` at the end of an interval directly from its
+/// definition.
+fn naive_aggregation_value(output: Output, series: &[&Input], end: i64) -> Option<f64> {
     let is_inside = |time: i64| end - MINUTE < time && time <= end;
     let mut samples = Vec::new();
     let mut rates = Vec::new();
@@ -82,7 +84,7 @@ fn naive_output_value(output: Output, series: &[&Input], end: i64) -> Option<f64
                 None if matches!(output, Output::TotalPrometheus | Output::IncreasePrometheus) => 0.0,
                 _ => value,
             };
-            increase += if output.is_total() || is_inside(time) { step } else { 0.0 };
+            increase += if output.is_running_total() || is_inside(time) { step } else { 0.0 };
             if let Some((before, _)) =
                 previous.filter(|(before, _)| is_inside(time) && time - before <= TOTAL_IDLE_TIMEOUT)
             {
@@ -116,7 +118,7 @@ fn naive_output_value(output: Output, series: &[&Input], end: i64) -> Option<f64
     }
 }
 
-fn compare_output_with_naive_value(
+fn compare_aggregation_with_naive_value(
     world: &Harness,
     inputs: &[Input],
     output: Output,
@@ -135,9 +137,9 @@ fn compare_output_with_naive_value(
             !value.is_nan() && (0..TOTAL_IDLE_TIMEOUT).contains(&(end - time))
         };
         let is_required =
-            !output.is_total() || series.iter().any(|input| input.samples.iter().any(is_recent));
+            !output.is_running_total() || series.iter().any(|input| input.samples.iter().any(is_recent));
         let actual = stored.get(&end).copied();
-        let expected = naive_output_value(output, &series, end);
+        let expected = naive_aggregation_value(output, &series, end);
         let is_correct = match (actual, expected) {
             (Some(actual), Some(expected)) => (actual - expected).abs() < 1e-9,
             (None, Some(_)) => !is_required,
@@ -154,21 +156,21 @@ fn compare_output_with_naive_value(
 }
 
 #[tokio::test]
-async fn outputs_equal_a_naive_computation() {
+async fn aggregated_series_equal_a_naive_computation() {
     let mut compared = 0;
     let mut crashes = 0;
     let mut rejections = 0;
     for seed in 1..=6_u64 {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let inputs: Vec<Input> = (0..30).map(|number| random_input(&mut random, number)).collect();
+        let inputs: Vec<Input> = (0..30).map(|number| random_input_series(&mut random, number)).collect();
         let has_histograms = seed % 5 == 0;
         let mut outputs = Vec::from(Output::ALL.map(|(output, _)| output));
         outputs.retain(|output| !(has_histograms && output.requires_float_samples()));
         // A simulated edit switches between these two aggregations. The second overlaps the first,
         // and its regex would also match the output series.
         let specs = [
-            aggregation_without_pod(&["m"], &outputs),
-            aggregation_without_pod(&["m{pod='1'}", "{__name__=~'m.*'}"], &outputs),
+            aggregation_dropping_pod_label(&["m"], &outputs),
+            aggregation_dropping_pod_label(&["m{pod='1'}", "{__name__=~'m.*'}"], &outputs),
         ];
 
         let mut pending: Vec<_> =
@@ -204,7 +206,7 @@ async fn outputs_equal_a_naive_computation() {
                 (has_faults && random.random_below(6) == 0).then(|| random.random_below(30) as u64);
             contents.rejects_writes = seed % 3 == 0 && (limit_start..limit_start + 40).contains(&minute);
 
-            world.evaluate_at(&specs[version], minute).await;
+            world.evaluate_aggregation_at_minute(&specs[version], minute).await;
             match world.error.as_deref() {
                 Some("crashed") => (crashes, world.cache) = (crashes + 1, AggregationCache::default()),
                 Some("over the limit") => rejections += 1,
@@ -217,7 +219,7 @@ async fn outputs_equal_a_naive_computation() {
 
         assert_eq!((&world.error, world.late_samples, pending.len()), (&None, 0, 0), "seed {seed}");
         for (output, job) in outputs.iter().flat_map(|output| GROUPS.map(|job| (*output, job))) {
-            compared += compare_output_with_naive_value(&world, &inputs, output, job, last_minute)
+            compared += compare_aggregation_with_naive_value(&world, &inputs, output, job, last_minute)
                 .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         }
     }

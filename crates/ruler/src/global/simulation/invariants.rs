@@ -46,7 +46,7 @@ impl ScenarioCounts {
     }
 }
 
-pub(super) fn check_invariants(world: &World, tally: &mut ScenarioCounts) -> Result<(), String> {
+pub(super) fn check_notification_invariants(world: &World, tally: &mut ScenarioCounts) -> Result<(), String> {
     let received = world.received.lock();
     tally.count_incidents_hidden_by_faults(world);
     for (position, notification) in received.iter().enumerate() {
@@ -66,7 +66,7 @@ pub(super) fn check_invariants(world: &World, tally: &mut ScenarioCounts) -> Res
             }
         }
     }
-    check_groups_firing_at_end(&received)
+    check_only_ongoing_incident_still_fires(&received)
 }
 
 impl ReceivedNotification {
@@ -150,7 +150,7 @@ fn check_no_stale_notification(
 
 /// Checks that, long after the last fault, only the groups of the never-ending incident are still
 /// firing.
-fn check_groups_firing_at_end(received: &[ReceivedNotification]) -> Result<(), String> {
+fn check_only_ongoing_incident_still_fires(received: &[ReceivedNotification]) -> Result<(), String> {
     let last: BTreeMap<&str, &ReceivedNotification> =
         received.iter().map(|notification| (notification.group.as_str(), notification)).collect();
     let open: Vec<&ReceivedNotification> =

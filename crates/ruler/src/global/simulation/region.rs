@@ -101,7 +101,7 @@ receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
         let (mut state, errors) = State::from_records(world.disks[index].alert_records.lock().clone());
         assert_eq!(errors, Vec::<String>::new());
         let now = world.now_ms();
-        state.resume_after_takeover(&config, now);
+        state.resume_alerting_after_lease_takeover(&config, now);
 
         let region = Arc::new(Region {
             world: Arc::clone(world),
@@ -113,7 +113,7 @@ receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
             standby: Mutex::default(),
             polled_at: Mutex::default(),
         });
-        *region.disk().running.lock() = Arc::downgrade(&region);
+        *region.simulated_disk().running.lock() = Arc::downgrade(&region);
         let this = || Arc::clone(&region);
         let clock = Arc::clone(world);
         let manager = Arc::new(Manager::new(
@@ -131,9 +131,9 @@ receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
         let group = load_rule_groups_from_text("rules", RULES, defaults, &Default::default())
             .unwrap()
             .remove(0)
-            .with_scope(scope);
+            .with_region_scope(scope);
 
-        manager.apply_groups(vec![group.clone()], TemplateEnvironment::default()).await;
+        manager.replace_running_rule_groups(vec![group.clone()], TemplateEnvironment::default()).await;
         let mut tasks = JoinSet::new();
         tasks.spawn(this().run_dispatcher());
         tasks.spawn(this().poll_other_region(Arc::clone(&manager), group));
@@ -144,12 +144,12 @@ receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
 impl Drop for Process {
     fn drop(&mut self) {
         self.manager.kill_for_tests();
-        self.manager.shared_for_tests().shutdown.cancel();
+        self.manager.shared_state_for_tests().shutdown.cancel();
     }
 }
 
 impl Region {
-    fn disk(&self) -> &Disk {
+    fn simulated_disk(&self) -> &Disk {
         &self.world.disks[self.index]
     }
 
@@ -169,7 +169,7 @@ impl Region {
         let now = self.world.now_ms();
         quorum.record_quorum_at(now);
         state.expire_alerts(&self.config, *quorum, now);
-        state.set_standby_state(&self.standby.lock());
+        state.set_standby_delay_and_region_status(&self.standby.lock());
 
         for notification in state.flush_due_groups(&self.config, now) {
             let describe = |alert: &alert::Alert| {
@@ -187,11 +187,11 @@ impl Region {
             state.finish_notification(&notification, true);
         }
         if (now - EPOCH) % MINUTE < SECOND {
-            state.collect_garbage(now);
+            state.remove_expired_alerting_records(now);
         }
 
-        let mut records = self.disk().alert_records.lock();
-        for (key, value) in state.take_changes() {
+        let mut records = self.simulated_disk().alert_records.lock();
+        for (key, value) in state.take_changed_records() {
             match value {
                 Some(value) => records.insert(key, value),
                 None => records.remove(&key),
@@ -210,7 +210,8 @@ impl Region {
             let failure = world.request_failure_delay(self.index, other, world.elapsed_ms());
             let peer = world.disks[other].running.lock().upgrade().filter(|_| failure.is_none());
             if let Some(peer) = &peer {
-                let shared = peer.state.lock().state_to_share_with_peers(&names, |_| true, world.now_ms());
+                let shared =
+                    peer.state.lock().global_alerting_state_to_share(&names, |_| true, world.now_ms());
                 self.state.lock().merge_peer_state(REGIONS[other], &shared, world.now_ms());
                 *self.polled_at.lock() = world.elapsed_ms();
             }
@@ -219,8 +220,11 @@ impl Region {
 
             let is_catching_up = !manager.has_evaluated_since(&group, self.peer.live_since).unwrap();
             let mut standby = self.standby.lock();
-            *standby =
-                standby.ranked_after_peer_poll(Some(REGIONS[self.index]), is_catching_up, peer.into_iter());
+            *standby = standby.rank_among_polled_regions(
+                Some(REGIONS[self.index]),
+                is_catching_up,
+                peer.into_iter(),
+            );
             standby.unreachable =
                 Arc::new(peer.is_none().then(|| REGIONS[other].to_owned()).into_iter().collect());
         }
@@ -290,7 +294,7 @@ impl Queries for Region {
         unreachable!("only aggregations scan")
     }
 
-    fn last_samples<'a>(
+    fn query_last_sample_per_series<'a>(
         &'a self,
         _: &'a TenantId,
         matchers: Vec<Matcher>,
@@ -299,7 +303,7 @@ impl Queries for Region {
         let is_wanted = |labels: &Labels| {
             matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
         };
-        let found = self.disk().read_series(is_wanted, range.after + 1..range.until + 1);
+        let found = self.simulated_disk().read_series(is_wanted, range.after + 1..range.until + 1);
         let last = |series: SeriesData| {
             (series.labels, *series.timestamps.last().unwrap(), *series.values.last().unwrap())
         };
@@ -309,7 +313,7 @@ impl Queries for Region {
 
 impl SampleSink for Region {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
-        let mut series = self.disk().series.lock();
+        let mut series = self.simulated_disk().series.lock();
         for (position, (labels, at, value)) in RecordingSink::float_samples(&batch).into_iter().enumerate() {
             let start = batch.starts.get(position).copied().unwrap_or(0);
             series.entry(labels).or_default().entry(at).or_insert((value, start));
@@ -349,7 +353,7 @@ impl CoordinationStore for Region {
     }
 
     fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let records = self.disk().rule_records.lock();
+        let records = self.simulated_disk().rule_records.lock();
         Ok(records
             .iter()
             .filter(|(key, _)| key.starts_with(prefix))
@@ -358,7 +362,7 @@ impl CoordinationStore for Region {
     }
 
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure> {
-        Ok(self.disk().rule_records.lock().get(key).cloned())
+        Ok(self.simulated_disk().rule_records.lock().get(key).cloned())
     }
 
     fn compare_and_set(
@@ -367,7 +371,7 @@ impl CoordinationStore for Region {
         expected: Option<Vec<u8>>,
         new_value: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
-        let mut records = self.disk().rule_records.lock();
+        let mut records = self.simulated_disk().rule_records.lock();
         let is_expected = [expected.as_ref(), new_value.as_ref()].contains(&records.get(&key));
         if is_expected {
             match new_value {
@@ -383,11 +387,11 @@ impl CoordinationStore for Region {
         self.changes.subscribe()
     }
 
-    fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool> {
+    fn was_cluster_ingesting_at(&self, at: i64) -> BoxFuture<'_, bool> {
         Box::pin(async move { at >= self.peer.live_since })
     }
 
-    fn fetch_group_views(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn fetch_rule_group_statuses(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         unreachable!("a region has one node")
     }
 }

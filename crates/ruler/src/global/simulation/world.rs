@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::ops::Range;
 use std::time::Duration;
 
-use engine::distribute::{RecordedGaps, merge_recordings};
+use engine::distribute::{RecordedGaps, merge_samples_from_other_region};
 use model::scope::{REGION_LABEL, SCOPE_LABEL};
 use model::seam::fake::MemorySource;
 use model::seam::{Clock, SeriesData};
@@ -57,7 +57,8 @@ pub(super) struct Incident {
 pub(super) enum Fault {
     /// Requests from region `from` to region `to` fail after `timeout` ms.
     Link { from: usize, to: usize, timeout: i64 },
-    /// The region is stopped. Its sender resumes `backlog` ms after the region recovers.
+    /// The region is stopped. The sender of its samples resumes `backlog` ms after the region
+    /// recovers.
     Down { region: usize, backlog: i64 },
 }
 
@@ -140,18 +141,20 @@ impl World {
         self.started.elapsed().as_millis() as i64
     }
 
-    fn faults_at(&self, at: i64) -> impl Iterator<Item = &Fault> {
+    fn faults_active_at(&self, at: i64) -> impl Iterator<Item = &Fault> {
         self.faults.iter().filter(move |(time, _)| time.contains(&at)).map(|(_, fault)| fault)
     }
 
     pub(super) fn is_region_up(&self, region: usize, at: i64) -> bool {
-        !self.faults_at(at).any(|fault| matches!(fault, Fault::Down { region: down, .. } if *down == region))
+        !self
+            .faults_active_at(at)
+            .any(|fault| matches!(fault, Fault::Down { region: down, .. } if *down == region))
     }
 
     /// Returns after how many ms a request from `source` to `target` fails at time `at`, or `None`
     /// if it succeeds.
     pub(super) fn request_failure_delay(&self, source: usize, target: usize, at: i64) -> Option<i64> {
-        let timeouts = self.faults_at(at).filter_map(|fault| match *fault {
+        let timeouts = self.faults_active_at(at).filter_map(|fault| match *fault {
             Fault::Link { from, to, timeout } => ((from, to) == (source, target)).then_some(timeout),
             Fault::Down { region, .. } => (region == target).then_some(0),
         });
@@ -238,7 +241,7 @@ impl World {
             for series in
                 disk.read_series(|labels| labels.metric_name() == "global:errors", time - LOOKBACK..time + 1)
             {
-                merge_recordings(
+                merge_samples_from_other_region(
                     merged.entry(series.labels.without_label(SCOPE_LABEL)).or_default(),
                     &series,
                 );
@@ -247,9 +250,9 @@ impl World {
 
         if let Some(gaps) = merged.values().filter_map(RecordedGaps::from_series).reduce(RecordedGaps::merge)
         {
-            let unseen: Vec<&String> = gaps.in_all_newest.matching_names(&coverage.regions).collect();
+            let unseen: Vec<&String> = gaps.in_all_newest.filter_region_names(&coverage.regions).collect();
             coverage.with_data.extend(coverage.regions.iter().filter(|name| !unseen.contains(name)).cloned());
-            coverage.missing.extend(gaps.in_some_newest.matching_names(&coverage.regions).cloned());
+            coverage.missing.extend(gaps.in_some_newest.filter_region_names(&coverage.regions).cloned());
         }
 
         let mut source = MemorySource::new();
@@ -263,7 +266,7 @@ impl World {
         source
     }
 
-    pub(super) fn describe_run(&self) -> String {
+    pub(super) fn format_simulation_report(&self) -> String {
         let mut text = format!("partial: {}, sparse: {}\n", self.is_partial, self.is_sparse);
         self.incidents.iter().enumerate().for_each(|incident| writeln!(text, "{incident:?}").unwrap());
         self.faults.iter().for_each(|fault| writeln!(text, "{fault:?}").unwrap());

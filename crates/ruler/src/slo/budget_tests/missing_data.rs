@@ -5,13 +5,13 @@ use super::*;
 const FAILED_BY_JOB: &str = r#"sum by (job) (rate(requests{code="500"}[W]))"#;
 const TOTAL_BY_JOB: &str = "sum by (job) (rate(requests[W]))";
 
-fn raw_ratio_slo(ratio: &str) -> Group {
+fn slo_group_from_error_ratio_query(ratio: &str) -> Group {
     slo_group(&json!({"raw": {"error_ratio_query": ratio}}))
 }
 
 /// Evaluates the group, and returns the names of the firing pages and no-data alerts with their
 /// jobs.
-fn firing_page_and_no_data_alerts(
+fn list_firing_paging_and_no_data_alerts(
     store: &MemoryStore,
     group: &Group,
     states: &mut Vec<RuleState>,
@@ -67,7 +67,7 @@ fn vanished_group_fires_no_data_and_burn_rate_alerts_until_the_timeout() {
             let expected =
                 &["Burn page dead", "SLOMetricAbsent ticket dead"][..if minute < 17 { 1 } else { 2 }];
             assert_eq!(
-                firing_page_and_no_data_alerts(&store, &group, &mut states, minute),
+                list_firing_paging_and_no_data_alerts(&store, &group, &mut states, minute),
                 expected,
                 "minute {minute}: {sli}"
             );
@@ -76,7 +76,7 @@ fn vanished_group_fires_no_data_and_burn_rate_alerts_until_the_timeout() {
         let firing = store.evaluate_rules(&group, &mut states, START + 24 * MINUTE, is_rule_fast_to_evaluate);
         let summary = firing["SLOMetricAbsent ticket dead"].get("summary").unwrap();
         assert!(summary.starts_with("The SLO slo of shop job=dead has no data"), "{summary}");
-        assert_eq!(firing_page_and_no_data_alerts(&store, &group, &mut states, 44), [""; 0], "{sli}");
+        assert_eq!(list_firing_paging_and_no_data_alerts(&store, &group, &mut states, 44), [""; 0], "{sli}");
     }
 }
 
@@ -86,13 +86,13 @@ fn group_is_not_reported_missing_if_it_returns_is_excluded_or_may_disappear() {
     let pages_after_loss = |later: &Group, returns: bool| {
         let store = store_with_three_jobs();
         let mut states = Vec::new();
-        firing_page_and_no_data_alerts(&store, &slo_group(&sli), &mut states, 9);
+        list_firing_paging_and_no_data_alerts(&store, &slo_group(&sli), &mut states, 9);
         if returns {
             store.scrape_counter("requests{job='dead', pod='new', code='200'}", 41..45, 0.0);
         }
         states.clear();
-        firing_page_and_no_data_alerts(&store, later, &mut states, 40);
-        firing_page_and_no_data_alerts(&store, later, &mut states, 44)
+        list_firing_paging_and_no_data_alerts(&store, later, &mut states, 40);
+        list_firing_paging_and_no_data_alerts(&store, later, &mut states, 44)
     };
 
     assert_eq!(pages_after_loss(&slo_group(&sli), false), ["SLOMetricAbsent ticket dead"]);
@@ -104,7 +104,7 @@ fn group_is_not_reported_missing_if_it_returns_is_excluded_or_may_disappear() {
 }
 
 #[test]
-fn a_series_without_the_bucket_is_flagged_and_neither_good_nor_bad() {
+fn series_without_latency_bucket_fires_invalid_sli_alert_and_is_excluded_from_error_ratio() {
     let count = "rate(latency_count[W])";
     let bucket = "rate(latency_bucket{le='0.3'}[W])";
     for (sum, job) in [("sum by (job)", " b"), ("sum", "")] {
@@ -136,7 +136,7 @@ fn a_series_without_the_bucket_is_flagged_and_neither_good_nor_bad() {
 }
 
 #[test]
-fn page_keeps_firing_when_a_failing_group_loses_its_bucket() {
+fn paging_alert_keeps_firing_when_a_failing_job_loses_its_latency_bucket() {
     let store = MemoryStore::default();
     for (job, until, good) in [("a", 30, 100.0), ("b", 10, 50.0)] {
         store.scrape_counter(&format!("latency_count{{job='{job}'}}"), 0..30, 100.0);
@@ -149,13 +149,13 @@ fn page_keeps_firing_when_a_failing_group_loses_its_bucket() {
 
     for minute in 9..20 {
         assert!(
-            firing_page_and_no_data_alerts(&store, &group, &mut states, minute)
+            list_firing_paging_and_no_data_alerts(&store, &group, &mut states, minute)
                 .contains(&"Burn page b".to_owned()),
             "{minute}"
         );
     }
     assert_eq!(
-        firing_page_and_no_data_alerts(&store, &group, &mut states, 20),
+        list_firing_paging_and_no_data_alerts(&store, &group, &mut states, 20),
         ["Burn page b", "SLOMetricAbsent ticket b"]
     );
 }
@@ -175,7 +175,7 @@ fn failed_requests_count_as_errors_without_buckets() {
 }
 
 #[test]
-fn buckets_may_have_fewer_labels_than_their_count() {
+fn latency_slo_accepts_bucket_series_with_fewer_labels_than_the_count_series() {
     let store = MemoryStore::default();
     store.scrape_counter("latency_count{pod='a', version='1'}", 0..30, 1_000.0);
     store.scrape_counter("latency_bucket{pod='a', le='0.3'}", 0..30, 999.0);
@@ -201,7 +201,7 @@ fn maintenance_filter_suppresses_all_burn_rate_windows_of_a_latency_slo() {
     let filter = "unless on () maintenance";
     let errors = format!("({count} - sum(rate(latency_bucket{{le='0.3'}}[W]))) {filter}");
     let group = events_slo_group(&errors, &format!("{count} {filter}"));
-    store.backfill_counts(&group, START + 28 * MINUTE);
+    store.backfill_slo_event_counts(&group, START + 28 * MINUTE);
 
     assert!(store.evaluate_rules(&group, &mut Vec::new(), START + 29 * MINUTE, |_| true).is_empty());
 }
@@ -213,14 +213,14 @@ fn a_new_bucket_does_not_inflate_the_error_ratio_of_any_window() {
     for group in [
         events_slo_group(&format!("{count} - {bucket}"), count),
         events_slo_group(&format!("{TOTAL} - {bucket}"), TOTAL),
-        raw_ratio_slo(&format!("1 - {bucket} / {count}")),
+        slo_group_from_error_ratio_query(&format!("1 - {bucket} / {count}")),
     ] {
         let store = MemoryStore::default();
         for series in ["latency_count", "latency_bucket{le='+Inf'}", "requests"] {
             store.scrape_counter(series, 0..100, 1_000.0);
         }
         store.scrape_counter("latency_bucket{le='0.3'}", 60..100, 999.0);
-        store.backfill_counts(&group, START + 79 * MINUTE);
+        store.backfill_slo_event_counts(&group, START + 79 * MINUTE);
 
         assert!(store.evaluate_rules(&group, &mut Vec::new(), START + 80 * MINUTE, |_| true).is_empty());
         for window in ["30m", "1h", "6h", "3d"] {
@@ -235,7 +235,7 @@ fn a_new_bucket_does_not_inflate_the_error_ratio_of_any_window() {
 }
 
 #[test]
-fn either_of_two_alternative_buckets_is_enough() {
+fn latency_slo_counts_good_events_from_either_of_two_bucket_bounds() {
     let store = MemoryStore::default();
     for (pod, bound) in [("old", "0.5"), ("new", "0.512")] {
         store.scrape_counter(&format!("latency_count{{pod='{pod}'}}"), 0..10, 10.0);
@@ -248,7 +248,7 @@ fn either_of_two_alternative_buckets_is_enough() {
 }
 
 #[test]
-fn outage_is_detected_when_a_filtered_operand_has_no_series() {
+fn slo_detects_outage_when_the_filtered_good_events_query_has_no_series() {
     let store = MemoryStore::default();
     for series in ["route='api', code='500'", "route='api', code='503'", "route='health', code='500'"] {
         store.scrape_counter(&format!("requests{{{series}}}"), 0..10, 300.0);
@@ -266,13 +266,14 @@ fn outage_is_detected_when_a_filtered_operand_has_no_series() {
         (format!("{TOTAL} - sum({good} {join})"), 1.0),
         (format!("{TOTAL} - sum(topk(5, {good}))"), 1.0),
         (format!("{TOTAL} - sum({good} * on (route) (enabled + 1))"), 1.0),
-        // The absent operand counts as zero only for the route that it selects.
+        // The absent good events count as zero only for the `route` label value that their
+        // expression selects.
         (format!("sum({all_by_route} - {good_by_route} {join})"), 0.666_667),
         (format!("sum({all_by_route} - ({good_by_route} unless on (route) enabled))"), 0.333_333),
         (format!("sum({all_by_route} - rate(good{{route='api'}}[W]))"), 0.666_667),
         (format!("sum(rate(timeouts[W]) {join}) + sum(rate(requests[W]) {join})"), 0.666_667),
-        // These filters would drop good events even if there were any, so the absent operand is not
-        // an outage.
+        // These filters would drop good events even if there were any, so their absence is not an
+        // outage.
         (format!("{TOTAL} - (sum({good}) and on () vector(0) > 1)"), 0.0),
         (format!("{TOTAL} - (sum({good}) > 100)"), 0.0),
     ] {
@@ -281,8 +282,8 @@ fn outage_is_detected_when_a_filtered_operand_has_no_series() {
 
     let slices = "count_over_time(vector(1)[W:1m])";
     for group in [
-        raw_ratio_slo(&format!("1 - sum({good} {join}) / {TOTAL}")),
-        raw_ratio_slo(&format!("max(1 - {good_by_route} / on (route) {all_by_route})")),
+        slo_group_from_error_ratio_query(&format!("1 - sum({good} {join}) / {TOTAL}")),
+        slo_group_from_error_ratio_query(&format!("max(1 - {good_by_route} / on (route) {all_by_route})")),
         events_slo_group(&format!("{slices} - count_over_time((max(up) == 1)[W:1m])"), slices),
     ] {
         assert_eq!(store.error_ratio(&group, "5m", 9), Some(1.0), "{}", group.rules[0].expr);
@@ -306,7 +307,7 @@ fn indicator_is_invalid_if_absent_good_events_cannot_be_treated_as_zero() {
 }
 
 #[test]
-fn after_an_edit_the_period_with_expired_errors_is_excluded_from_the_budget() {
+fn after_an_slo_edit_the_error_budget_excludes_the_period_whose_error_samples_expired() {
     let first = events_slo_group("sum(rate(failures[W]))", TOTAL);
     let mistyped = events_slo_group("sum(rate(failure[W]))", TOTAL);
     let edited = events_slo_group("sum(rate(failures{kind!='c'}[W]))", TOTAL);
@@ -317,12 +318,13 @@ fn after_an_edit_the_period_with_expired_errors_is_excluded_from_the_budget() {
             store.scrape_counter("requests", 0..120, 100.0);
             store.scrape_counter("failures{kind='a'}", 20..120, 9.0);
             store.scrape_counter("failures{kind='b'}", 20..120, 1.0);
-            store.backfill_counts(&first, end);
+            store.backfill_slo_event_counts(&first, end);
 
             store.expire_samples(expired, START + HOUR);
-            // The repeated backfill simulates the periodic check of recent counts.
+            // The edited SLO is backfilled twice to simulate the periodic check of its recently
+            // recorded event counts.
             for group in edits.iter().chain([&&edited]) {
-                store.backfill_counts(group, end);
+                store.backfill_slo_event_counts(group, end);
             }
             store.assert_error_ratio(&edited, end, 0.1, expired);
         }
@@ -335,12 +337,14 @@ fn edited_query_that_finds_no_errors_replaces_the_recorded_errors() {
     store.scrape_counter("requests{code='200'}", 0..120, 90.0);
     store.scrape_counter("requests{code='404'}", 0..120, 10.0);
     let end = START + 119 * MINUTE;
-    store.backfill_counts(&events_slo_group("sum(rate(requests{code!='200'}[W]))", TOTAL), end);
+    store.backfill_slo_event_counts(&events_slo_group("sum(rate(requests{code!='200'}[W]))", TOTAL), end);
 
     let corrected = events_slo_group(FAILED, TOTAL);
-    store.backfill_counts(&corrected, end);
+    store.backfill_slo_event_counts(&corrected, end);
     store.assert_error_ratio(&corrected, end, 0.0, "corrected");
-    assert!(!block_on(corrected.slo.as_ref().unwrap().has_counts_of_other_revision(&store, end)).unwrap());
+    assert!(
+        !block_on(corrected.slo.as_ref().unwrap().has_counts_from_other_query_revision(&store, end)).unwrap()
+    );
 }
 
 #[test]

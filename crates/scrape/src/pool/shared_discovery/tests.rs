@@ -50,11 +50,11 @@ fn configure_http_discovery(job: &mut JobConfig, service: &Server) {
 }
 
 /// Returns the nodes that have queried `service` since the last call.
-fn take_requesting_nodes(service: &Server) -> BTreeSet<String> {
+fn take_nodes_that_queried_discovery(service: &Server) -> BTreeSet<String> {
     service.take_requests().iter().map(|request| request.header("user-agent").to_owned()).collect()
 }
 
-fn name_set(names: &[&str]) -> BTreeSet<String> {
+fn to_string_set(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
@@ -76,9 +76,10 @@ async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool)
 async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     let targets = Server::start(|_| text_response("a 1\n")).await;
     let (service, count) = start_discovery_service(&targets).await;
-    let mut cluster = TestCluster::with_job(|job, _| configure_http_discovery(job, &service)).await;
-    cluster.wait_until_sharded(&NODES).await;
-    assert_eq!(take_requesting_nodes(&service), name_set(&["node0"]));
+    let mut cluster =
+        TestCluster::start_with_scrape_job(|job, _| configure_http_discovery(job, &service)).await;
+    cluster.wait_until_targets_scraped_by(&NODES).await;
+    assert_eq!(take_nodes_that_queried_discovery(&service), to_string_set(&["node0"]));
 
     let nodes = cluster.nodes.clone();
     wait_until("the second node receives all targets, the third only its own", async || {
@@ -108,26 +109,28 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
         nodes.iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS
     })
     .await;
-    assert_eq!(take_requesting_nodes(&service), name_set(&["node0"]));
+    assert_eq!(take_nodes_that_queried_discovery(&service), to_string_set(&["node0"]));
 
     // The discovery node and the service fail together, but no target is lost.
     count.store(0, Ordering::SeqCst);
     cluster.state.managers.lock().remove(&NODES[0]);
     nodes[0].shutdown().await;
-    take_requesting_nodes(&service);
+    take_nodes_that_queried_discovery(&service);
     cluster.state.set_peers(&NODES[1..]);
-    cluster.wait_until_sharded(&NODES[1..]).await;
-    wait_until("the next node queries the service", async || !take_requesting_nodes(&service).is_empty())
-        .await;
+    cluster.wait_until_targets_scraped_by(&NODES[1..]).await;
+    wait_until("the next node queries the service", async || {
+        !take_nodes_that_queried_discovery(&service).is_empty()
+    })
+    .await;
 
     count.store(TARGETS / 2, Ordering::SeqCst);
     wait_until("its discovery results are applied", async || {
         nodes[1..].iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS / 2
     })
     .await;
-    take_requesting_nodes(&service);
+    take_nodes_that_queried_discovery(&service);
     wait_until("a node queries the service", async || !service.take_requests().is_empty()).await;
-    assert_eq!(take_requesting_nodes(&service).difference(&name_set(&["node1"])).count(), 0);
+    assert_eq!(take_nodes_that_queried_discovery(&service).difference(&to_string_set(&["node1"])).count(), 0);
 
     for node in &nodes {
         node.shutdown().await;
@@ -139,7 +142,7 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
     let targets = Server::start(|_| text_response("a 1\n")).await;
     let (service, _) = start_discovery_service(&targets).await;
     let broken = Server::start_on_other_host(|_| ok_response("text/plain", "no")).await;
-    let mut cluster = TestCluster::with_job(|job, index| {
+    let mut cluster = TestCluster::start_with_scrape_job(|job, index| {
         configure_http_discovery(job, &service);
         // The first node uses a broken discovery service.
         if index == 0 {
@@ -159,14 +162,15 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
             && discovered_target_count(&nodes[0]) == 0
     })
     .await;
-    assert_eq!(take_requesting_nodes(&service), name_set(&["node1"]));
+    assert_eq!(take_nodes_that_queried_discovery(&service), to_string_set(&["node1"]));
 
-    // With the same configuration as the others, the first node scrapes its share.
+    // Once it has the same configuration as the others, the first node scrapes its share of the
+    // targets.
     let job = nodes[1].all_pools()["j"].job_config();
     nodes[0].apply_config(crate::Config { jobs: vec![(*job).clone()] }).await.unwrap();
-    cluster.wait_until_sharded(&NODES).await;
+    cluster.wait_until_targets_scraped_by(&NODES).await;
     wait_until("only the first node runs discovery", async || {
-        take_requesting_nodes(&service);
+        take_nodes_that_queried_discovery(&service);
         wait_until("a node queries the service", async || !service.take_requests().is_empty()).await;
         nodes[1..].iter().all(|node| node.all_pools()["j"].state.lock().discovery_fingerprint.is_none())
     })

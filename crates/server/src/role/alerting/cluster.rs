@@ -18,8 +18,8 @@ use super::state_store::LEASE_NAME;
 pub(super) struct RemoteLeaseHolder(pub(super) Coordinator);
 
 impl AlertingLeaseHolder for RemoteLeaseHolder {
-    fn send_request(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.0.request_holder(LEASE_NAME, request))
+    fn send_to_lease_holder(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(self.0.send_request_to_lease_holder(LEASE_NAME, request))
     }
 }
 
@@ -80,7 +80,7 @@ async fn forward_alerts(lease_holder: &RemoteLeaseHolder, alerts: &[Alert]) -> R
     let body = serde_json::to_vec(&posted).map_err(|error| Failure::internal(error.to_string()))?;
 
     let response = lease_holder
-        .send_request(api::encode_forwarded_request(&Method::POST, "/api/v2/alerts", &body))
+        .send_to_lease_holder(api::encode_forwarded_request(&Method::POST, "/api/v2/alerts", &body))
         .await?;
     let (status, body) = api::decode_forwarded_response(&response)?;
     check_forwarded_alerts_response(status, body)

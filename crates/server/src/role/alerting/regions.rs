@@ -25,7 +25,7 @@ impl GlobalGroups {
         Self { manager: Arc::downgrade(manager), groups: Mutex::default() }
     }
 
-    pub(in crate::role) fn set_groups(&self, mut groups: Vec<ruler::Group>) {
+    pub(in crate::role) fn set_global_alerting_rule_groups(&self, mut groups: Vec<ruler::Group>) {
         groups.retain(|group| group.rules.iter().any(ruler::Rule::is_alerting));
         *self.groups.lock() = groups;
     }
@@ -37,7 +37,8 @@ impl GlobalGroups {
         let mut incomplete = BTreeSet::new();
         for group in &*self.groups.lock() {
             let names = group.rules.iter().filter(|rule| rule.is_alerting()).map(|rule| rule.name.clone());
-            // A failure to read the store is ignored here, because `are_evaluated_since` logs it.
+            // A failure to read a rule group's progress is ignored here, because
+            // `are_all_rule_groups_evaluated_since` logs it.
             let is_complete = self
                 .manager
                 .upgrade()
@@ -49,7 +50,7 @@ impl GlobalGroups {
 
     /// Returns whether every global rule group has been evaluated for a timestamp at or after
     /// `since`, in ms.
-    fn are_evaluated_since(&self, since: i64) -> bool {
+    fn are_all_rule_groups_evaluated_since(&self, since: i64) -> bool {
         let Some(manager) = self.manager.upgrade() else { return false };
         self.groups.lock().iter().all(|group| {
             manager.has_evaluated_since(group, since).unwrap_or_else(|error| {
@@ -89,8 +90,8 @@ impl PeerRegion {
         }
         self.has_no_global_rules = self.last_response.state.is_none();
 
-        // Merge the other region's state even if it is unchanged, because an earlier merge skips
-        // entries while this region's rule evaluation is behind.
+        // Merge the other region's alerting state even if it is unchanged, because an earlier merge
+        // may have skipped entries while this region's rule evaluation was behind.
         if let Some(state) = &self.last_response.state {
             alerting.merge_peer_state(region.name.clone(), Arc::clone(state)).await?;
         }
@@ -114,7 +115,7 @@ impl PeerRegion {
 
 /// Polls the other regions, and decides whether this region is on standby for global alerts. Never
 /// returns.
-pub(super) async fn poll_regions(
+pub(super) async fn poll_regions_for_global_alert_state(
     alerting: Alerting,
     federation: Arc<Federation>,
     groups: Arc<GlobalGroups>,
@@ -124,11 +125,11 @@ pub(super) async fn poll_regions(
     let mut last_logged = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let has_rules = alerting.with_global_alerts(|global| !global.names.is_empty());
+        let has_rules = alerting.with_global_alerts_locked(|global| !global.names.is_empty());
         if !has_rules || !alerting.holds_lease() {
             let standby =
                 if has_rules { Standby::default() } else { Standby { delay: 0, ..Standby::default() } };
-            alerting.with_global_alerts(|global| global.standby = standby);
+            alerting.with_global_alerts_locked(|global| global.standby = standby);
             standby_gauge.set(0);
             continue;
         }
@@ -156,7 +157,8 @@ pub(super) async fn poll_regions(
             tracing::warn!(%error, "failed to forget the global alerts of retired regions; will retry");
         }
 
-        let is_catching_up = !groups.are_evaluated_since(alerting.lease_and_quorum_since());
+        let is_catching_up =
+            !groups.are_all_rule_groups_evaluated_since(alerting.lease_and_quorum_held_since_ms());
         let active = evaluating.filter(|(_, peer)| !peer.is_failing);
         let complete_elsewhere = active
             .clone()
@@ -167,9 +169,9 @@ pub(super) async fn poll_regions(
         let unreachable = peers.iter().filter(|(_, peer)| peer.is_failing && !peer.has_no_global_rules);
         let unreachable = unreachable.map(|(name, _)| name.clone()).collect();
 
-        let ahead = alerting.with_global_alerts(|global| {
+        let ahead = alerting.with_global_alerts_locked(|global| {
             global.standby =
-                global.standby.ranked_after_peer_poll(local_region.as_deref(), is_catching_up, active);
+                global.standby.rank_among_polled_regions(local_region.as_deref(), is_catching_up, active);
             global.standby.complete_here = complete_here;
             global.standby.complete_elsewhere = Arc::new(complete_elsewhere);
             global.standby.unreachable = Arc::new(unreachable);

@@ -28,13 +28,16 @@ impl Senders {
     }
 
     /// Replaces the HTTP clients that notifications are sent with.
-    pub(super) fn set_clients(&self, clients: ClientsByConfig) {
+    pub(super) fn set_notification_http_clients(&self, clients: ClientsByConfig) {
         self.clients.store(Arc::new(clients));
     }
 
     /// Returns the HTTP clients that an Alertmanager configuration needs. Existing clients are
     /// reused, so they keep their connections.
-    pub(super) fn prepare_clients(&self, config: &alert::Config) -> Result<ClientsByConfig, String> {
+    pub(super) fn build_notification_http_clients(
+        &self,
+        config: &alert::Config,
+    ) -> Result<ClientsByConfig, String> {
         let existing = self.clients.load();
         let mut by_config = ClientsByConfig::new();
         for (name, http) in http_configs(config) {
@@ -103,7 +106,8 @@ impl alert::Transport for Senders {
                 reason: error.to_string(),
                 may_have_arrived: error.sent,
             };
-            let (response, credentials) = client.deliver_request(outbound).await.map_err(failed)?;
+            let (response, credentials) =
+                client.send_request_ignoring_body_errors(outbound).await.map_err(failed)?;
             let text = |name| header_text(&response.headers, name);
             Ok(ServiceResponse {
                 status: response.status,

@@ -44,7 +44,7 @@ impl alert::AlertStateStore for ReplicatedStateStore {
         Box::pin(async move {
             loop {
                 self.wait_for_lease_eligibility(true).await;
-                let mut lease_updates = self.coordinator.offer_lease(LEASE_NAME);
+                let mut lease_updates = self.coordinator.offer_to_hold_lease(LEASE_NAME);
                 let lease = tokio::select! {
                     lease = async { lease_updates.wait_for(Option::is_some).await.ok().and_then(|lease| lease.clone()) } => lease,
                     () = self.wait_for_lease_eligibility(false) => {
@@ -74,7 +74,7 @@ impl alert::AlertStateStore for ReplicatedStateStore {
         })
     }
 
-    fn write_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+    fn write_alert_state_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(async move {
             let held = self.held_lease.lock().as_ref().map(|(lease, _)| lease.clone());
             let lease = held.ok_or(WriteError::LeaseLost)?;
@@ -103,7 +103,7 @@ impl alert::AlertStateStore for ReplicatedStateStore {
 
     fn release_lease(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Err(error) = self.coordinator.withdraw_offer(LEASE_NAME).await {
+            if let Err(error) = self.coordinator.withdraw_lease_offer(LEASE_NAME).await {
                 tracing::warn!(%error, "failed to hand over the alerting lease; another node acquires it once this node is gone");
             }
         })

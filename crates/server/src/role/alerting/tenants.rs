@@ -41,7 +41,7 @@ struct AppliedConfigs {
     sources: BTreeMap<TenantId, (Vec<u8>, Firewall)>,
 }
 
-fn config_key(tenant: &TenantId) -> Vec<u8> {
+fn tenant_alertmanager_config_key(tenant: &TenantId) -> Vec<u8> {
     format!("{PREFIX}{tenant}").into_bytes()
 }
 
@@ -56,11 +56,11 @@ impl TenantConfigs {
             tenants: Tenants { is_enabled, ..Tenants::default() },
             ..AppliedConfigs::default()
         };
-        alerting.set_tenants(applied.tenants.clone());
+        alerting.set_tenant_limits_and_configs(applied.tenants.clone());
         Arc::new(Self { store, alerting, clock: Arc::clone(clock), applied: Mutex::new(applied) })
     }
 
-    fn build_config(
+    fn build_tenant_alertmanager_config(
         &self,
         tenant: &TenantId,
         document: &[u8],
@@ -70,7 +70,7 @@ impl TenantConfigs {
             str::from_utf8(document).map_err(|error| error.to_string())?,
         )?;
         let senders = Senders::new(Arc::clone(&self.clock), firewall.clone());
-        senders.set_clients(senders.prepare_clients(&parsed.0)?);
+        senders.set_notification_http_clients(senders.build_notification_http_clients(&parsed.0)?);
 
         for warning in parsed.0.warnings.iter().chain(&parsed.0.inactive_settings) {
             tracing::warn!(%tenant, %warning, "mistake or inactive setting in a tenant's Alertmanager configuration");
@@ -80,13 +80,16 @@ impl TenantConfigs {
 
     /// Applies the stored tenant configurations that have changed, and the tenant `limits` if they
     /// are given. This call blocks.
-    pub(super) fn refresh_configs(&self, limits: Option<&Arc<LimitTable>>) {
-        if let Err(error) = self.try_refresh_configs(limits) {
+    pub(super) fn refresh_tenant_alertmanager_configs(&self, limits: Option<&Arc<LimitTable>>) {
+        if let Err(error) = self.try_refresh_tenant_alertmanager_configs(limits) {
             tracing::warn!(%error, "failed to read the Alertmanager configurations of tenants");
         }
     }
 
-    fn try_refresh_configs(&self, limits: Option<&Arc<LimitTable>>) -> Result<(), Failure> {
+    fn try_refresh_tenant_alertmanager_configs(
+        &self,
+        limits: Option<&Arc<LimitTable>>,
+    ) -> Result<(), Failure> {
         let AppliedConfigs { tenants, version, sources } = &mut *self.applied.lock();
         let stored_version = self.store.get(VERSION_KEY)?;
         if stored_version == *version && limits.is_none_or(|limits| *limits == tenants.limits) {
@@ -106,7 +109,7 @@ impl TenantConfigs {
                 ),
             );
             if previous_sources.get(&tenant) != Some(&source) {
-                let built = self.build_config(&tenant, &source.0, &source.1).inspect_err(|error| {
+                let built = self.build_tenant_alertmanager_config(&tenant, &source.0, &source.1).inspect_err(|error| {
                     tracing::error!(%tenant, %error, "failed to load a tenant's Alertmanager configuration; its alerts follow isobar.alertmanager_file");
                 });
                 tenants.configs.remove(&tenant);
@@ -116,7 +119,7 @@ impl TenantConfigs {
         }
 
         tenants.configs.retain(|tenant, _| sources.contains_key(tenant));
-        self.alerting.set_tenants(tenants.clone());
+        self.alerting.set_tenant_limits_and_configs(tenants.clone());
         *version = stored_version;
         Ok(())
     }
@@ -133,12 +136,12 @@ impl TenantConfigs {
 
     /// Applies configuration changes made on any node, until this node stops.
     pub(super) async fn watch_changes(self: Arc<Self>) -> Result<(), Failure> {
-        let mut changes = self.store.watch_changes();
+        let mut changes = self.store.watch_coordination_store_changes();
         let mut applied_version = Ok(None);
         while changes.changed().await.is_ok() {
             let version = self.store.get(VERSION_KEY);
             if version != applied_version {
-                self.run_blocking(|this| this.refresh_configs(None)).await?;
+                self.run_blocking(|this| this.refresh_tenant_alertmanager_configs(None)).await?;
                 applied_version = version;
             }
         }
@@ -147,20 +150,24 @@ impl TenantConfigs {
 }
 
 impl api::AlertmanagerConfigStore for TenantConfigs {
-    fn get_config(&self, tenant: &TenantId) -> Result<Option<Vec<u8>>, Failure> {
-        self.store.get(&config_key(tenant))
+    fn get_alertmanager_config(&self, tenant: &TenantId) -> Result<Option<Vec<u8>>, Failure> {
+        self.store.get(&tenant_alertmanager_config_key(tenant))
     }
 
-    fn set_config(
+    fn set_alertmanager_config(
         self: Arc<Self>,
         tenant: TenantId,
         document: Option<Vec<u8>>,
     ) -> BoxFuture<'static, Result<(), Failure>> {
         Box::pin(async move {
-            let key = config_key(&tenant);
+            let key = tenant_alertmanager_config_key(&tenant);
             if let Some(document) = document.clone() {
                 let built = self.run_blocking(move |this| {
-                    this.build_config(&tenant, &document, &Firewall::allow_public_and_networks(&[]))
+                    this.build_tenant_alertmanager_config(
+                        &tenant,
+                        &document,
+                        &Firewall::allow_public_and_networks(&[]),
+                    )
                 });
                 built.await?.map_err(|error| {
                     Failure::invalid(format!("invalid Alertmanager configuration: {error}"))
@@ -168,7 +175,7 @@ impl api::AlertmanagerConfigStore for TenantConfigs {
             }
 
             let version = RandomState::new().hash_one(0).to_string().into_bytes();
-            let mut changes = self.store.watch_changes();
+            let mut changes = self.store.watch_coordination_store_changes();
             self.store
                 .compare_and_set(
                     Vec::new(),
@@ -182,7 +189,7 @@ impl api::AlertmanagerConfigStore for TenantConfigs {
             // A timeout is harmless: the change is committed, and a later change may already have
             // replaced it.
             let _ = tokio::time::timeout(VISIBILITY_TIMEOUT, visible).await;
-            self.run_blocking(|this| this.refresh_configs(None)).await
+            self.run_blocking(|this| this.refresh_tenant_alertmanager_configs(None)).await
         })
     }
 }

@@ -41,7 +41,7 @@ impl ApiComponents {
         let not_active: Arc<dyn Fn() -> Vec<String> + Send + Sync> = {
             let node = Arc::clone(node);
             Arc::new(move || {
-                [node.current.load().inactive_keys.clone(), node.rules.inactive_settings()].concat()
+                [node.current.load().inactive_keys.clone(), node.rules.settings_without_effect()].concat()
             })
         };
 
@@ -76,29 +76,29 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
     let type_and_unit_labels = settings.type_and_unit_labels;
     let delta_mode = settings.delta_mode;
     let data_dir = node.roles.store.then(|| flags.data_dir.clone());
-    let usage = super::usage::Usage::start_sampling(data_dir, Arc::downgrade(&node.ingest));
+    let usage = super::usage::Usage::start_measuring_ingestion_rate(data_dir, Arc::downgrade(&node.ingest));
 
     ApiState {
-        frontend: node.frontend.with_reader(node.regions.shard_reader()),
+        frontend: node.frontend.with_shard_reader(node.regions.shard_reader()),
         local_frontend: node.frontend.clone(),
         federation: node.regions.shard_reader(),
-        sink: node.limiter.with_rate_limit(node.restore_guard.wrap_sink(sink)),
+        sink: node.limiter.with_rate_limit(node.restore_guard.wrap_sink_to_detect_new_samples(sink)),
         targets: Arc::clone(&node.scraper) as _,
         storage: Arc::clone(&replication) as _,
-        import_space: Some(super::retention::import_space_check(Arc::clone(&replication))),
+        import_space: Some(super::retention::build_import_disk_space_check(Arc::clone(&replication))),
         cardinality: Some(Arc::clone(&node.statistics) as _),
         cluster: Arc::new(replication::Operator(Arc::clone(&replication))),
         recover: {
             let replication = Arc::clone(&replication);
             Some(Arc::new(move |api::RecoverRequest { lost, accept_data_loss, allow_empty_shards }| {
-                replication.recover_online(replication::RecoveryOptions {
+                replication.recover_cluster_from_node_loss(replication::RecoveryOptions {
                     lost,
                     accept_data_loss,
                     allow_empty_shards,
                 })
             }))
         },
-        rules: Some(node.rules.api_handles()),
+        rules: Some(node.rules.rule_and_alerting_api_handles()),
         registry,
         metrics,
         clock: Arc::clone(&node.clock),
@@ -106,24 +106,29 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         build: build_info(),
         flags: flag_values(flags),
         inactive_settings: not_active,
-        config_text: config_reader(node, |loaded| loaded.to_yaml().to_owned()),
+        config_text: build_config_read_callback(node, |loaded| loaded.to_yaml().to_owned()),
         pool_config: {
             let node = Arc::clone(node);
-            Arc::new(move |pool| node.current.load().job_yaml(pool).map(str::to_owned))
+            Arc::new(move |pool| node.current.load().scrape_job_yaml(pool).map(str::to_owned))
         },
-        external_labels: config_reader(node, external_labels),
+        external_labels: build_config_read_callback(node, external_labels),
         web: Arc::clone(&node.web),
         notifications: Arc::clone(&node.notifications),
         read_permits: crate::role::start::remote_read_permits(flags),
         write_permits: WritePermits::default(),
         rejections: super::peer_lists::share_rejections_with_peers(&replication),
-        ha: Some(super::peer_lists::share_ha_pairs(&replication, &node.ingest)),
-        recent_queries: super::peer_lists::share_recent_queries(&replication, Arc::clone(&node.clock)),
+        ha: Some(super::peer_lists::share_ha_pairs_with_peers(&replication, &node.ingest)),
+        recent_queries: super::peer_lists::share_recent_queries_with_peers(
+            &replication,
+            Arc::clone(&node.clock),
+        ),
         usage: Some(super::peer_lists::share_usage_with_peers(&replication, usage)),
-        ui: Some(crate::role::ui::new_ui_source(config_reader(node, |loaded| loaded.isobar.ui.clone()))),
+        ui: Some(crate::role::ui::new_web_ui_content_provider(build_config_read_callback(node, |loaded| {
+            loaded.isobar.ui.clone()
+        }))),
         otlp_settings: {
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
-            config_reader(node, move |loaded| {
+            build_config_read_callback(node, move |loaded| {
                 let otlp = loaded.otlp.clone();
                 Arc::new(api::OtlpSettings { lookback, type_and_unit_labels, delta_mode, ..otlp })
             })
@@ -132,7 +137,7 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         readiness: Arc::clone(&readiness),
         not_ready_reason: {
             let replication = Arc::clone(&replication);
-            Arc::new(move || match readiness.state() {
+            Arc::new(move || match readiness.lifecycle_state() {
                 ReadyState::NotReady => Some(replication.startup_progress().to_string()),
                 ReadyState::Ready | ReadyState::Stopping => replication.unready_reason(),
             })
@@ -149,7 +154,7 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
 }
 
 /// Returns a callback that applies `read` to the active configuration.
-fn config_reader<T>(
+fn build_config_read_callback<T>(
     node: &Arc<RunningNode>,
     read: impl Fn(&LoadedConfig) -> T + Send + Sync + 'static,
 ) -> Arc<dyn Fn() -> T + Send + Sync> {
@@ -165,11 +170,11 @@ fn runtime_info_callback(
     let process = process_info(start_ms);
     Arc::new(move || {
         let (reload_success, last_config_ms) = node.reload_state.last_reload_status();
-        let retention = node.replication.describe_retention();
+        let retention = node.replication.format_effective_retention();
         let retention_floor =
             Some(node.replication.retention_horizon().floor).filter(|floor| *floor > i64::MIN);
         let reload_error = node.reload_state.last_reload_error();
-        let floors = node.replication.requested_retention_floors().0.into_iter();
+        let floors = node.replication.oldest_timestamps_per_retention_rule().0.into_iter();
         let loaded = node.current.load();
         let tenant_rules = loaded.isobar.retention.iter().filter(|rule| rule.matchers.is_empty());
 

@@ -24,21 +24,26 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Creates the record of rejected writes. It is served to the other nodes, and can collect their
 /// rejected writes too.
 pub(super) fn share_rejections_with_peers(replication: &Arc<Replication>) -> Arc<Rejections> {
-    let rejections =
-        Arc::new(Rejections::with_peers(Arc::new(ListCollector(Arc::clone(replication), REJECTIONS))));
+    let rejections = Arc::new(Rejections::with_peer_rejection_lists(Arc::new(ListCollector(
+        Arc::clone(replication),
+        REJECTIONS,
+    ))));
     let local = Arc::downgrade(&rejections);
     let storage = Arc::downgrade(replication);
-    let export = move || Some(local.upgrade()?.export_rejections(&*storage.upgrade()?));
+    let export = move || Some(local.upgrade()?.encode_rejected_writes_for_peer(&*storage.upgrade()?));
     replication.coordinator().register_handler(REJECTIONS, Arc::new(ExportResponder(export)));
     rejections
 }
 
 /// Serves this node's HA pairs to the other nodes, and returns the collector of all nodes' pairs.
-pub(super) fn share_ha_pairs(replication: &Arc<Replication>, ingest: &Arc<Ingest>) -> Arc<dyn HaPeers> {
+pub(super) fn share_ha_pairs_with_peers(
+    replication: &Arc<Replication>,
+    ingest: &Arc<Ingest>,
+) -> Arc<dyn HaPeers> {
     let router = Arc::downgrade(ingest);
     let storage = Arc::downgrade(replication);
     let export = move || {
-        let mut pairs = storage.upgrade()?.ha_pairs();
+        let mut pairs = storage.upgrade()?.ha_pair_statuses();
         pairs.extend(router.upgrade()?.undeduplicated_ha_replicas());
         Some(api::export_ha_pairs(pairs))
     };
@@ -46,7 +51,7 @@ pub(super) fn share_ha_pairs(replication: &Arc<Replication>, ingest: &Arc<Ingest
     Arc::new(HaPairCollector(ListCollector(Arc::clone(replication), HA_PAIRS), Arc::clone(ingest)))
 }
 
-pub(super) fn share_recent_queries(
+pub(super) fn share_recent_queries_with_peers(
     replication: &Arc<Replication>,
     clock: Arc<dyn Clock>,
 ) -> Arc<RecentQueries> {
@@ -75,11 +80,13 @@ pub(super) fn share_usage_with_peers(
 struct ListCollector(Arc<Replication>, &'static str);
 
 impl PeerLists for ListCollector {
-    fn collect_from_all_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
+    fn collect_status_lists_from_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
         Box::pin(join_all(self.0.member_names().into_iter().map(|(node, name)| async move {
-            let response =
-                tokio::time::timeout(TIMEOUT, self.0.coordinator().request_node(node, self.1, Vec::new()))
-                    .await;
+            let response = tokio::time::timeout(
+                TIMEOUT,
+                self.0.coordinator().send_request_to_node(node, self.1, Vec::new()),
+            )
+            .await;
             (name, response.unwrap_or_else(|_| Err(Failure::new(Code::Timeout, "it does not respond"))))
         })))
     }
@@ -92,8 +99,8 @@ impl HaPeers for HaPairCollector {
         self.1.ha_config(tenant)
     }
 
-    fn collect_pairs(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
-        self.0.collect_from_all_nodes()
+    fn collect_ha_pairs_from_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
+        self.0.collect_status_lists_from_nodes()
     }
 }
 

@@ -17,9 +17,9 @@ impl RunningNode {
         // The cluster status note omits the error, which can quote the file, because the status is
         // visible to all tenants.
         let note = "the configuration files of this node are invalid and not in effect: see its log, or run isobar check config";
-        self.replication.set_status_note("configuration", outcome.is_err().then_some(note));
+        self.replication.set_cluster_status_note("configuration", outcome.is_err().then_some(note));
         self.reload_state.record_reload_outcome(&outcome, self.clock.now_ms());
-        self.notifications.set_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
+        self.notifications.set_banner_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
 
         match &outcome {
             Ok(()) => tracing::info!("configuration loaded"),
@@ -43,7 +43,7 @@ impl RunningNode {
 
     /// Applies changed Prometheus Operator objects, on top of the active files if those on disk are
     /// invalid.
-    async fn reload_operator_objects(&self) -> Result<(), String> {
+    async fn reload_prometheus_operator_objects(&self) -> Result<(), String> {
         if self.reload_config().await.is_ok() {
             return Ok(());
         }
@@ -57,16 +57,16 @@ impl RunningNode {
     async fn load_and_apply_config(&self, sources: impl FnOnce() -> ConfigSources) -> Result<(), String> {
         let _applying = self.apply_lock.lock().await;
         let mut loaded = load_config(&self.flags, &self.web, sources()).map_err(|e| e.to_string())?;
-        start::merge_operator_objects(&self.operator, &mut loaded, &self.frontend.config().parser);
-        self.restore_guard.restrict_config(&mut loaded);
-        if let Some(name) = self.replication.name_if_clustered() {
+        start::merge_prometheus_operator_objects(&self.operator, &mut loaded, &self.frontend.config().parser);
+        self.restore_guard.restrict_config_for_restore_drill(&mut loaded);
+        if let Some(name) = self.replication.node_name_if_clustered() {
             for job in &mut loaded.scrape.jobs {
                 job.loopback_name = Some(name.clone());
             }
         }
 
-        let rules = self.rules.prepare_config(&loaded)?;
-        let endpoints = self.remote_write.prepare_endpoints(&loaded.remote_write)?;
+        let rules = self.rules.load_rule_and_alerting_config(&loaded)?;
+        let endpoints = self.remote_write.build_remote_write_transports(&loaded.remote_write)?;
         web::reload_web_config(self.flags.web_config.as_deref(), &self.web)?;
         let log = loaded.global.query_log.clone();
         self.frontend.set_query_log(log.as_deref()).map_err(|error| {
@@ -74,8 +74,8 @@ impl RunningNode {
             format!("global.query_log_file {}: {error}", file.display())
         })?;
 
-        self.remote_write.apply_endpoints(endpoints).await?;
-        self.regions.apply_config(&loaded.isobar.regions);
+        self.remote_write.activate_remote_write_endpoints(endpoints).await?;
+        self.regions.apply_region_configs(&loaded.isobar.regions);
         let mut files = loaded.isobar.global_rule_files.iter().chain(&loaded.isobar.slo_files);
         if files.any(|(_, scope)| *scope != ruler::RuleScope::Local)
             && self.regions.shard_reader().find_local_region().is_none()
@@ -85,8 +85,8 @@ impl RunningNode {
             );
         }
 
-        self.apply_scrape_jobs(&loaded).await?;
-        self.scraping.join_scrapers(&self.scraper);
+        self.apply_scrape_config(&loaded).await?;
+        self.scraping.join_distributed_scraping(&self.scraper);
         self.frontend.set_subquery_step(loaded.global.evaluation_interval);
         self.rules.apply_config(rules, &self.scraper).await;
 
@@ -99,10 +99,12 @@ impl RunningNode {
                 self.flags.tenancy,
             );
         }
-        // The retention takes effect, on this node too, only once the cluster settings have
-        // changed.
-        self.replication
-            .request_settings(retention::requested_retention_settings(&self.flags, &loaded), retention_rules);
+        // The requested retention takes effect, even on this node, only once it has been applied to
+        // the cluster-wide settings.
+        self.replication.publish_requested_cluster_settings(
+            retention::requested_retention_settings(&self.flags, &loaded),
+            retention_rules,
+        );
 
         self.replication.set_max_exemplars(loaded.storage.max_exemplars);
         self.replication.set_out_of_order_window(loaded.storage.out_of_order_window_ms);
@@ -111,7 +113,7 @@ impl RunningNode {
         self.limiter.set_limits(&loaded.isobar.limits);
         self.frontend.set_tenant_limits(&loaded.isobar.limits);
         self.operator.set_config(loaded.isobar.operator.as_ref());
-        self.update_compared_settings(&loaded);
+        self.update_settings_for_drift_detection(&loaded);
 
         self.current.store(Arc::new(loaded));
         if self.roles.store && self.flags.config_path().is_some() {
@@ -121,8 +123,8 @@ impl RunningNode {
     }
 
     /// Updates the settings that this node compares with those of the other nodes.
-    fn update_compared_settings(&self, loaded: &LoadedConfig) {
-        self.config_comparison.update(loaded, self.rules.config_summary(), &self.rules.tenant);
+    fn update_settings_for_drift_detection(&self, loaded: &LoadedConfig) {
+        self.config_comparison.update_local_settings(loaded, self.rules.config_summary(), &self.rules.tenant);
     }
 
     async fn save_last_good_config(&self) {
@@ -136,7 +138,7 @@ impl RunningNode {
 
     /// Starts the scrape jobs of `loaded`, or none if this node lacks the `scrape` role or is
     /// suspended.
-    async fn apply_scrape_jobs(&self, loaded: &LoadedConfig) -> Result<(), String> {
+    async fn apply_scrape_config(&self, loaded: &LoadedConfig) -> Result<(), String> {
         let mut scrape = loaded.scrape.clone();
         if !self.roles.scrape || *self.config_comparison.watch_suspended().borrow() {
             scrape.jobs.clear();
@@ -146,13 +148,13 @@ impl RunningNode {
 
     /// Suspends scrape jobs and rule files while this node's default tenant differs from the
     /// cluster's, and resumes them afterwards. Never returns.
-    async fn watch_suspension(&self) -> Infallible {
+    async fn suspend_scrapes_and_rules_on_tenant_mismatch(&self) -> Infallible {
         let mut suspended = self.config_comparison.watch_suspended();
         loop {
             suspended.mark_unchanged();
             {
                 let _applying = self.apply_lock.lock().await;
-                if let Err(error) = self.apply_scrape_jobs(&self.current.load_full()).await {
+                if let Err(error) = self.apply_scrape_config(&self.current.load_full()).await {
                     tracing::error!(%error, "failed to apply the scrape jobs");
                 }
                 self.rules.reapply_config().await;
@@ -182,10 +184,10 @@ impl RunningNode {
             never = auto_reload => never,
             never = retention::show_retention_warnings(&self.replication, &self.notifications, &*self.clock) => never,
             never = self.restore_guard.monitor_restored_cluster(&self.replication, &self.notifications, self.roles.rule) => never,
-            never = self.operator.watch_objects_and_report_rejections(|| self.reload_operator_objects()) => never,
-            never = self.watch_suspension() => never,
-            never = self.statistics.save_read_counts_periodically() => never,
-            never = self.config_comparison.publish_and_compare_periodically(|| self.update_compared_settings(&self.current.load())) => never,
+            never = self.operator.watch_objects_and_report_rejections(|| self.reload_prometheus_operator_objects()) => never,
+            never = self.suspend_scrapes_and_rules_on_tenant_mismatch() => never,
+            never = self.statistics.save_metric_read_counts_periodically() => never,
+            never = self.config_comparison.publish_and_compare_settings_periodically(|| self.update_settings_for_drift_detection(&self.current.load())) => never,
         }
     }
 }

@@ -19,10 +19,11 @@ use crate::role::rules::coordination::PREFIX;
 /// How often the oldest accepted sample timestamp is passed to ingest, and the retention banners of
 /// the web UI are updated.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the retention horizon is polled at startup, until the time that the cluster agrees on
-/// is known.
+/// How often the retention cutoff and the time that the cluster agrees on are polled at startup,
+/// until that time is known.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a starting node waits for the cluster's time before it serves anyway.
+/// How long a starting node waits to learn the current time that the cluster agrees on, before it
+/// serves requests anyway.
 pub(super) const HORIZON_TIMEOUT: Duration = Duration::from_secs(10);
 /// How far the cluster time that ingest uses may lag, in ms.
 const MAX_LAG_MS: i64 = 60_000;
@@ -50,8 +51,10 @@ pub(super) fn requested_retention_settings(
 /// Returns the retention rules of the configuration file.
 fn configured_retention_rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
     let row = |mut rule: config::RetentionRule| {
-        let watermarks =
-            rule.waits_for.iter().filter_map(|key| Watermark::matcher_for_key(&format!("{PREFIX}{key}")));
+        let watermarks = rule
+            .waits_for
+            .iter()
+            .filter_map(|key| Watermark::matcher_for_watermark_key(&format!("{PREFIX}{key}")));
         rule.matchers.extend(watermarks);
         (SeriesSelector { tenant: rule.tenant, matchers: rule.matchers }, rule.time_ms)
     };
@@ -69,7 +72,7 @@ pub(super) fn retention_rules_with_slo_minimum(
         && let Ok(slo_matcher) = Matcher::new(ruler::SLO_ID_LABEL, MatchOp::NotEqual, "")
     {
         let series = SeriesSelector { tenant: Some(default_tenant.clone()), matchers: vec![slo_matcher] };
-        rows.push(replication::minimum_retention(series, ruler::SLO_RETENTION));
+        rows.push(replication::new_minimum_retention_rule(series, ruler::SLO_RETENTION));
     }
     SelectorTable(rows)
 }
@@ -77,7 +80,8 @@ pub(super) fn retention_rules_with_slo_minimum(
 /// Logs the retention policy at startup. It uses the `requested` retention, which the cluster may
 /// not have applied yet, and otherwise the cluster's current retention.
 pub(super) fn log_retention_policy(requested: &BTreeMap<String, String>, replication: &Replication) {
-    let retention = requested.get("retention").cloned().unwrap_or_else(|| replication.describe_retention());
+    let retention =
+        requested.get("retention").cloned().unwrap_or_else(|| replication.format_effective_retention());
     tracing::info!(retention, size = requested.get("retention-size"), "retention policy");
 }
 
@@ -120,7 +124,7 @@ pub(super) async fn update_ingest_limits(
         if cluster_time != i64::MIN
             && let Some(horizon_known) = horizon_known.take()
         {
-            // The receiver is gone if the node is stopping.
+            // The channel's receiver is gone if the node is stopping, so a send error is ignored.
             let _ = horizon_known.send(());
         }
         tokio::time::sleep(if horizon_known.is_some() { STARTUP_POLL_INTERVAL } else { POLL_INTERVAL }).await;
@@ -139,10 +143,10 @@ pub(super) async fn show_retention_warnings(
     }
 }
 
-pub(super) fn import_space_check(replication: Arc<Replication>) -> api::ImportSpaceCheck {
+pub(super) fn build_import_disk_space_check(replication: Arc<Replication>) -> api::ImportSpaceCheck {
     Arc::new(move |bytes| {
         let replication = Arc::clone(&replication);
-        Box::pin(async move { replication.check_import_space(bytes).await })
+        Box::pin(async move { replication.try_reserve_import_disk_space(bytes).await })
     })
 }
 
@@ -171,7 +175,7 @@ mod tests {
 
     fn assert_requested_retention(flags: &[&str], file: &str, want: &[(&str, &str)]) {
         let flags = ServeFlags::try_parse_from(["isobar"].iter().chain(flags)).unwrap();
-        let loaded = config::load_str(file, "p.yml", Path::new("/"), &|_| None).unwrap();
+        let loaded = config::load_config_from_str(file, "p.yml", Path::new("/"), &|_| None).unwrap();
         let want = want.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         assert_eq!(requested_retention_settings(&flags, &loaded), want, "{flags:?} {file}");
     }

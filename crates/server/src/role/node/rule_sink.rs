@@ -22,7 +22,7 @@ impl RuleSink {
     ) -> Result<BTreeMap<ShardId, (Vec<Labels>, WriteBatch)>, Failure> {
         let mut parts = BTreeMap::new();
         for series in batch.series.iter() {
-            let labels = Labels::from_canonical(batch.raw_label_bytes(series))
+            let labels = Labels::from_canonical_bytes(batch.raw_label_bytes(series))
                 .map_err(|error| Failure::internal(error.to_string()))?;
             let shard = self.replication.shard_for_series(&batch.tenant, &labels, time);
             let (series_labels, part) = parts.entry(shard).or_insert_with(|| {
@@ -45,7 +45,7 @@ impl SampleSink for RuleSink {
         self.inner.write(batch)
     }
 
-    fn replace_range(
+    fn replace_samples_in_range(
         &self,
         batch: WriteBatch,
         range: TimeRange,

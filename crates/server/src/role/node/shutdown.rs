@@ -33,7 +33,7 @@ async fn run_shutdown_step<T>(name: &str, deadline: Instant, work: impl Future<O
 
 /// Ends the process after [`EXIT_DEADLINE`], even if the runtime is blocked. All acknowledged
 /// writes are in the WAL.
-fn start_watchdog() {
+fn start_shutdown_watchdog() {
     std::thread::spawn(|| {
         #[allow(clippy::disallowed_methods, reason = "this thread sleeps outside the runtime")]
         std::thread::sleep(EXIT_DEADLINE);
@@ -56,9 +56,9 @@ impl RunningNode {
         let started = Instant::now();
         if !will_restart {
             systemd::notify_service_manager("STOPPING=1");
-            start_watchdog();
+            start_shutdown_watchdog();
         }
-        self.notifications.set_active(STOPPING, true, self.clock.now_ms());
+        self.notifications.set_banner_active(STOPPING, true, self.clock.now_ms());
 
         let scrapes = async {
             // Hand the targets over to other nodes before stopping the scraper.
@@ -73,7 +73,7 @@ impl RunningNode {
             run_shutdown_step("rules and notifications", started + WORK_DEADLINE, self.rules.shutdown())
         );
 
-        self.notifications.close_streams();
+        self.notifications.close_notification_streams();
         drained.cancel();
         let server_result = run_shutdown_step("requests", started + REQUESTS_DEADLINE, server).await;
         run_shutdown_step("remote write", started + REMOTE_WRITE_DEADLINE, self.remote_write.shutdown())

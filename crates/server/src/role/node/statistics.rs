@@ -33,7 +33,7 @@ pub(super) struct CardinalityStatistics {
     started_ms: i64,
 }
 
-fn read_counts_key(tenant: &TenantId) -> Vec<u8> {
+fn metric_read_counts_key(tenant: &TenantId) -> Vec<u8> {
     format!("{TOPIC}/{tenant}").into_bytes()
 }
 
@@ -47,9 +47,9 @@ impl CardinalityStatistics {
         frontend: &Frontend,
         limiter: &Arc<Limiter>,
     ) -> Arc<Self> {
-        let clock = replication.agreed_clock();
+        let clock = replication.cluster_wall_clock();
         let statistics = Arc::new(Self {
-            explorer: Explorer::start_explorer(replication),
+            explorer: Explorer::start_cardinality_explorer(replication),
             limiter: Arc::clone(limiter),
             frontend: frontend.clone(),
             replication: Arc::downgrade(replication),
@@ -61,28 +61,37 @@ impl CardinalityStatistics {
         statistics
     }
 
-    /// Returns the stored counts of a tenant's metric reads, and the raw record that they were
-    /// decoded from.
-    fn load_stored_read_counts(&self, tenant: &TenantId) -> Result<(MetricReads, Option<Vec<u8>>), Failure> {
+    /// Returns the stored counts of how often a tenant's queries read each metric, and the bytes
+    /// that they were decoded from.
+    fn load_stored_metric_read_counts(
+        &self,
+        tenant: &TenantId,
+    ) -> Result<(MetricReads, Option<Vec<u8>>), Failure> {
         let mut reads = MetricReads::new(self.started_ms);
-        let record = self.store.get(&read_counts_key(tenant))?;
+        let record = self.store.get(&metric_read_counts_key(tenant))?;
         if let Some(record) = &record {
-            reads
-                .merge_unexpired_reads(&map_json_error(serde_json::from_slice(record))?, self.clock.now_ms());
+            reads.merge_unexpired_read_counts(
+                &map_json_error(serde_json::from_slice(record))?,
+                self.clock.now_ms(),
+            );
         }
         Ok((reads, record))
     }
 
-    async fn add_to_stored_read_counts(&self, tenant: &TenantId, new: &MetricReads) -> Result<(), Failure> {
+    async fn add_to_stored_metric_read_counts(
+        &self,
+        tenant: &TenantId,
+        new: &MetricReads,
+    ) -> Result<(), Failure> {
         for _ in 0..10 {
-            let (mut reads, before) = self.load_stored_read_counts(tenant)?;
-            reads.merge_unexpired_reads(new, self.clock.now_ms());
+            let (mut reads, before) = self.load_stored_metric_read_counts(tenant)?;
+            reads.merge_unexpired_read_counts(new, self.clock.now_ms());
             let after = Some(map_json_error(serde_json::to_vec(&reads))?);
             if self
                 .store
                 .compare_and_set(
-                    vec![(read_counts_key(tenant), before)],
-                    vec![(read_counts_key(tenant), after)],
+                    vec![(metric_read_counts_key(tenant), before)],
+                    vec![(metric_read_counts_key(tenant), after)],
                 )
                 .await?
             {
@@ -93,35 +102,36 @@ impl CardinalityStatistics {
         Err(Failure::unavailable("other nodes are saving theirs", TIMEOUT))
     }
 
-    async fn save_read_counts(&self) {
+    async fn save_metric_read_counts(&self) {
         for tenant in
-            self.frontend.with_metric_reads(|by_tenant| by_tenant.keys().cloned().collect::<Vec<_>>())
+            self.frontend.with_metric_read_stats(|by_tenant| by_tenant.keys().cloned().collect::<Vec<_>>())
         {
-            let Some(new) = self.frontend.with_metric_reads(|by_tenant| by_tenant.remove(&tenant)) else {
+            let Some(new) = self.frontend.with_metric_read_stats(|by_tenant| by_tenant.remove(&tenant))
+            else {
                 continue;
             };
-            if let Err(error) = self.add_to_stored_read_counts(&tenant, &new).await {
+            if let Err(error) = self.add_to_stored_metric_read_counts(&tenant, &new).await {
                 tracing::info!(%tenant, %error, "failed to save the counts of metric reads");
                 let now = self.clock.now_ms();
-                return self.frontend.with_metric_reads(|by_tenant| {
+                return self.frontend.with_metric_read_stats(|by_tenant| {
                     by_tenant
                         .entry(tenant)
                         .or_insert_with(|| MetricReads::new(now))
-                        .merge_unexpired_reads(&new, now)
+                        .merge_unexpired_read_counts(&new, now)
                 });
             }
         }
     }
 
-    pub(super) async fn save_read_counts_periodically(&self) -> Infallible {
+    pub(super) async fn save_metric_read_counts_periodically(&self) -> Infallible {
         loop {
             tokio::time::sleep(SAVE_INTERVAL).await;
-            self.save_read_counts().await;
+            self.save_metric_read_counts().await;
         }
     }
 
     pub(super) async fn shutdown(&self) {
-        if tokio::time::timeout(TIMEOUT, self.save_read_counts()).await.is_err() {
+        if tokio::time::timeout(TIMEOUT, self.save_metric_read_counts()).await.is_err() {
             tracing::info!("the latest counts of metric reads were not saved in time");
         }
     }
@@ -136,7 +146,10 @@ impl api::CardinalitySource for CardinalityStatistics {
         self.limiter.tenant_limits(tenant)
     }
 
-    fn limit_usage<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, Result<Vec<LimitUsage>, Failure>> {
+    fn tenant_limit_usage<'a>(
+        &'a self,
+        tenant: &'a TenantId,
+    ) -> BoxFuture<'a, Result<Vec<LimitUsage>, Failure>> {
         Box::pin(self.limiter.fetch_tenant_usage(tenant))
     }
 
@@ -150,7 +163,7 @@ impl api::CardinalitySource for CardinalityStatistics {
             let responses = join_all(members.iter().map(|(node, _)| async {
                 let response = tokio::time::timeout(
                     TIMEOUT,
-                    self.store.request_node(*node, TOPIC, tenant.as_str().into()),
+                    self.store.send_request_to_node(*node, TOPIC, tenant.as_str().into()),
                 );
                 let response =
                     response.await.map_err(|_| Failure::unavailable("it does not respond", TIMEOUT))??;
@@ -158,13 +171,13 @@ impl api::CardinalitySource for CardinalityStatistics {
             }))
             .await;
 
-            let mut reads = self.load_stored_read_counts(tenant)?.0;
+            let mut reads = self.load_stored_metric_read_counts(tenant)?.0;
             let mut warnings = Vec::new();
             for ((_, name), response) in members.iter().zip(responses) {
                 match response {
                     Ok(unsaved) => unsaved
                         .iter()
-                        .for_each(|unsaved| reads.merge_unexpired_reads(unsaved, self.clock.now_ms())),
+                        .for_each(|unsaved| reads.merge_unexpired_read_counts(unsaved, self.clock.now_ms())),
                     Err(error) => {
                         warnings.push(format!("the latest reads on node {name} are missing: {error}"))
                     }
@@ -179,7 +192,7 @@ impl Responder for CardinalityStatistics {
     fn respond(&self, tenant: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let unsaved = self
             .frontend
-            .with_metric_reads(|by_tenant| by_tenant.get(&*String::from_utf8_lossy(&tenant)).cloned());
+            .with_metric_read_stats(|by_tenant| by_tenant.get(&*String::from_utf8_lossy(&tenant)).cloned());
         Box::pin(std::future::ready(map_json_error(serde_json::to_vec(&unsaved))))
     }
 }

@@ -26,7 +26,10 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    pub(super) fn start_sampling(data_dir: Option<PathBuf>, ingest: Weak<Ingest>) -> Arc<Self> {
+    pub(super) fn start_measuring_ingestion_rate(
+        data_dir: Option<PathBuf>,
+        ingest: Weak<Ingest>,
+    ) -> Arc<Self> {
         let usage = Arc::new(Self { data_dir, readings: Mutex::default() });
         let sampler = Arc::clone(&usage);
         tokio::spawn(async move {

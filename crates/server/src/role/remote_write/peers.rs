@@ -46,13 +46,13 @@ impl remote::Peers for ClusterPeers {
         Some(members.into_iter().filter(|(node, _)| *node != self.node).collect())
     }
 
-    fn request_status(
+    fn request_peer_queue_status(
         &self,
         node: NodeId,
         request: Vec<u8>,
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>> {
         Box::pin(async move {
-            match self.coordinator.request_node(node, STATUS_HANDLER, request).await {
+            match self.coordinator.send_request_to_node(node, STATUS_HANDLER, request).await {
                 Err(failure) if failure.message.contains(NO_RESPONDER) => Ok(None),
                 response => response.map(Some),
             }
@@ -61,7 +61,7 @@ impl remote::Peers for ClusterPeers {
 }
 
 /// Registers the RPC handlers through which the remote-write queue responds to other nodes.
-pub(super) fn register_handlers(coordinator: &Coordinator, remote: &Arc<RemoteWriter>) {
+pub(super) fn register_remote_write_rpc_handlers(coordinator: &Coordinator, remote: &Arc<RemoteWriter>) {
     coordinator.register_handler(STATUS_HANDLER, Arc::new(StatusResponder(Arc::clone(remote))));
     coordinator.register_handler(Operator::UNSENT_DATA_REQUEST, Arc::new(FlushResponder(Arc::clone(remote))));
 }

@@ -74,7 +74,7 @@ impl NotificationHold {
                 let longest = tenant_rules.entry(rule.name.clone()).or_default();
 
                 let evaluations = group.query_offset + 2 * group.interval;
-                let warm_up = windows.warm_up_times(&group.tenant, rule);
+                let warm_up = windows.alert_warm_up_after_gap(&group.tenant, rule);
                 let to_resolve = warm_up.false_firing.saturating_add(keep_firing + evaluations);
                 let to_fire = warm_up.false_resolution.saturating_add(hold + evaluations);
                 longest.to_resolve = longest.to_resolve.max(to_resolve);
@@ -94,8 +94,8 @@ impl NotificationHold {
         let has_samples = |name: &&str| *name != TenantId::ANONYMOUS || self.rules.contains_key(*name);
         let alert_tenant = alert_tenant.filter(has_samples).unwrap_or(default);
 
-        // On an alert without an owner, the tenant label may come from a series of the default
-        // tenant.
+        // If no tenant is recorded as the alert's owner, its tenant label may just be a label of a
+        // series of the default tenant.
         let find_rule = |tenant| Some((tenant, *self.rules.get(tenant)?.get(name)?));
         let (owner, delays) = find_rule(alert_tenant).or_else(|| find_rule(default)).unzip();
         let tenant = owner.unwrap_or(alert_tenant);

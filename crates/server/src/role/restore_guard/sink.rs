@@ -20,7 +20,10 @@ struct ObservingSink {
 impl RestoreGuard {
     /// Wraps the sink of pushed or scraped samples to detect their arrival. The output of rules
     /// must bypass the wrapper.
-    pub(in crate::role) fn wrap_sink(self: &Arc<Self>, inner: Arc<dyn SampleSink>) -> Arc<dyn SampleSink> {
+    pub(in crate::role) fn wrap_sink_to_detect_new_samples(
+        self: &Arc<Self>,
+        inner: Arc<dyn SampleSink>,
+    ) -> Arc<dyn SampleSink> {
         Arc::new(ObservingSink { guard: Arc::clone(self), inner })
     }
 }
@@ -52,16 +55,16 @@ fn has_current_samples(batch: &WriteBatch, now: i64) -> bool {
     let mut timestamps = floats.chain(batch.histograms.iter().map(|(timestamp, _)| *timestamp));
     !batch.backfill
         && timestamps.any(|timestamp| timestamp > now - MAX_SAMPLE_AGE_MS)
-        && (batch.scrape.is_none() || is_workload_scrape(batch))
+        && (batch.scrape.is_none() || is_successful_scrape_of_non_isobar_target(batch))
 }
 
 /// Returns whether a scrape has series of a real workload. Failed scrapes and those of Isobar
 /// itself happen in any restored cluster, so they do not show that it is in use.
-fn is_workload_scrape(batch: &WriteBatch) -> bool {
+fn is_successful_scrape_of_non_isobar_target(batch: &WriteBatch) -> bool {
     let mut has_target_series = false;
     for series in batch.series.iter() {
         let bytes = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
-        let Ok(labels) = Labels::from_canonical(bytes) else { continue };
+        let Ok(labels) = Labels::from_canonical_bytes(bytes) else { continue };
         let name = labels.metric_name();
         if name.starts_with("isobar_") {
             return false;

@@ -49,26 +49,32 @@ fn participant_to_peer(participant: &Participant) -> Peer {
 
 impl RuleCoordination {
     /// Creates the ruler's client of the coordination store. This node evaluates no rules until
-    /// `join_evaluators` is called. Must be called inside a Tokio runtime.
+    /// `register_as_rule_evaluator` is called. Must be called inside a Tokio runtime.
     pub(super) fn new(coordinator: Coordinator, availability: Arc<Availability>) -> Result<Self, Failure> {
         let (changes, pending) = mpsc::unbounded_channel();
-        tokio::spawn(batch_changes(coordinator.clone(), pending));
-        let me = participant_to_peer(&coordinator.local_participant()?);
-        Ok(Self { peers: coordinator.watch_participants(LEASE_NAME), me, coordinator, availability, changes })
+        tokio::spawn(commit_coordination_changes_in_batches(coordinator.clone(), pending));
+        let me = participant_to_peer(&coordinator.local_lease_participant()?);
+        Ok(Self {
+            peers: coordinator.watch_lease_participants(LEASE_NAME),
+            me,
+            coordinator,
+            availability,
+            changes,
+        })
     }
 
     /// Registers this node as an evaluator of rules. `rules` responds to the requests of other
     /// nodes.
-    pub(super) fn join_evaluators(&self, rules: &Arc<ruler::Manager>) {
+    pub(super) fn register_as_rule_evaluator(&self, rules: &Arc<ruler::Manager>) {
         self.coordinator.register_handler(LEASE_NAME, Arc::new(RulesResponder(Arc::downgrade(rules))));
         // Applying for the lease only registers this node as a participant. All participants
         // evaluate rules, so the lease itself is unused.
-        drop(self.coordinator.offer_lease(LEASE_NAME));
+        drop(self.coordinator.offer_to_hold_lease(LEASE_NAME));
     }
 
     /// Notifies the other nodes that this node no longer evaluates rules.
-    pub(super) async fn leave_evaluators(&self) {
-        if let Err(error) = self.coordinator.withdraw_offer(LEASE_NAME).await {
+    pub(super) async fn deregister_as_rule_evaluator(&self) {
+        if let Err(error) = self.coordinator.withdraw_lease_offer(LEASE_NAME).await {
             tracing::info!(%error, "failed to hand over rule groups; other nodes take them over once this node is unreachable");
         }
     }
@@ -109,20 +115,23 @@ impl ruler::CoordinationStore for RuleCoordination {
     }
 
     fn watch_changes(&self) -> watch::Receiver<u64> {
-        self.coordinator.watch_changes()
+        self.coordinator.watch_coordination_store_changes()
     }
 
-    fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool> {
-        Box::pin(self.availability.was_ingesting(at))
+    fn was_cluster_ingesting_at(&self, at: i64) -> BoxFuture<'_, bool> {
+        Box::pin(self.availability.was_ingestion_available_at(at))
     }
 
-    fn fetch_group_views(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.coordinator.request_node(NodeId(peer.node), LEASE_NAME, Vec::new()))
+    fn fetch_rule_group_statuses(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(self.coordinator.send_request_to_node(NodeId(peer.node), LEASE_NAME, Vec::new()))
     }
 }
 
 /// Commits changes as they arrive, batching those that arrive close together.
-async fn batch_changes(coordinator: Coordinator, mut pending: mpsc::UnboundedReceiver<PendingChange>) {
+async fn commit_coordination_changes_in_batches(
+    coordinator: Coordinator,
+    mut pending: mpsc::UnboundedReceiver<PendingChange>,
+) {
     while let Some(first) = pending.recv().await {
         tokio::time::sleep(BATCH_DELAY).await;
         let size = |change: &PendingChange| {
@@ -140,11 +149,11 @@ async fn batch_changes(coordinator: Coordinator, mut pending: mpsc::UnboundedRec
         }
 
         // Collect the next batch while this one is being committed.
-        tokio::spawn(commit_batch(coordinator.clone(), changes));
+        tokio::spawn(commit_coordination_batch(coordinator.clone(), changes));
     }
 }
 
-async fn commit_batch(coordinator: Coordinator, changes: Vec<PendingChange>) {
+async fn commit_coordination_batch(coordinator: Coordinator, changes: Vec<PendingChange>) {
     let keys: BTreeSet<&[u8]> = changes.iter().map(|change| change.key.as_slice()).collect();
     if keys.len() == changes.len() {
         let expect = changes.iter().map(|change| (change.key.clone(), change.before.clone())).collect();
@@ -162,13 +171,16 @@ async fn commit_batch(coordinator: Coordinator, changes: Vec<PendingChange>) {
 
     // The batch has a conflict or a duplicate key, so commit each change separately.
     let separate = changes.into_iter().map(|change| async {
-        let outcome = commit_change(&coordinator, &change).await;
+        let outcome = commit_coordination_change(&coordinator, &change).await;
         let _ = change.done.send(outcome);
     });
     join_all(separate).await;
 }
 
-async fn commit_change(coordinator: &Coordinator, change: &PendingChange) -> Result<bool, Failure> {
+async fn commit_coordination_change(
+    coordinator: &Coordinator,
+    change: &PendingChange,
+) -> Result<bool, Failure> {
     let PendingChange { key, before, after, .. } = change;
     let pair = |value: &Option<Vec<u8>>| vec![(key.clone(), value.clone())];
     Ok(coordinator.compare_and_set(pair(before), pair(after)).await?

@@ -1,4 +1,5 @@
-//! Records the identities of rule files (`ruler::identity`) in the coordination store.
+//! Records in the coordination store the cluster-wide name of each rule file, whose path can be
+//! spelled in several ways (see `ruler::identity`).
 //!
 //! | key | value |
 //! |---|---|
@@ -12,24 +13,24 @@ use ruler::identity::{RuleFile, RuleFileAliases};
 const PREFIX: &str = "rules/file/";
 pub(super) const VERSION_KEY: &[u8] = b"rules/files-version";
 
-/// Reads the recorded spellings from this node's replica of the meta group.
-fn read_aliases(coordinator: &Coordinator) -> Result<RuleFileAliases, Failure> {
+/// Reads the cluster-wide name of each rule file path from this node's replica of the meta group.
+fn read_rule_file_aliases(coordinator: &Coordinator) -> Result<RuleFileAliases, Failure> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let pairs = coordinator.scan_prefix(PREFIX.as_bytes())?;
     let records = pairs.iter().map(|(key, value)| (text(&key[PREFIX.len()..]), text(value)));
-    Ok(RuleFileAliases::from_records(records.collect()))
+    Ok(RuleFileAliases::from_names_by_path(records.collect()))
 }
 
 /// Registers the rule `files` in the coordination store. Returns the cluster-wide names, including
 /// those of `files`, and whether all of them are committed. They are not if another node registered
 /// first or there is no quorum; call again in that case.
-pub(super) async fn record_files(
+pub(super) async fn register_rule_file_aliases(
     coordinator: &Coordinator,
     files: &[RuleFile],
 ) -> Result<(RuleFileAliases, bool), Failure> {
-    let mut aliases = read_aliases(coordinator)?;
+    let mut aliases = read_rule_file_aliases(coordinator)?;
     let key = |path: &str| format!("{PREFIX}{path}").into_bytes();
-    let records = aliases.add_new_files(files);
+    let records = aliases.register_new_rule_files(files);
     if records.is_empty() {
         return Ok((aliases, true));
     }

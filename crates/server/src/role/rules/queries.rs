@@ -44,16 +44,16 @@ impl RuleQueries {
             missing.clone(),
         );
         Self {
-            frontend: frontend.for_rules(Arc::clone(&federation)).with_rule_priority(),
-            background: frontend.for_rules(Arc::clone(&federation)),
-            outages: RegionOutages::start_probing(Arc::clone(&federation), clock),
+            frontend: frontend.frontend_for_local_rules(Arc::clone(&federation)).with_rule_priority(),
+            background: frontend.frontend_for_local_rules(Arc::clone(&federation)),
+            outages: RegionOutages::start_probing_regions(Arc::clone(&federation), clock),
             federation,
             scope: RuleScope::Local,
             missing_region_counts: missing,
         }
     }
 
-    async fn evaluate_over_regions(
+    async fn evaluate_query_across_regions(
         &self,
         tenant: &TenantId,
         expr: &str,
@@ -70,19 +70,22 @@ impl RuleQueries {
         // Always collect the unavailable regions instead of failing the query, so that the metric
         // can count each one by name.
         let missing_regions = MissingRegions::new(true)
-            .with_provenance(provenance.clone())
+            .with_region_provenance(provenance.clone())
             .with_dispensable_regions(dispensable.map(|region| region.name).collect());
         let options =
             Options { missing_regions: Some(missing_regions.clone()), ..Options::for_tenant(tenant.clone()) };
         let outcome = self.frontend.instant_query(expr, time, &options).await;
 
-        let missing = missing_regions.region_names();
+        let missing = missing_regions.missing_region_names();
         let warnings = missing_regions.warning_messages().join("; ");
-        for region in missing.iter().filter(|region| !missing_regions.is_dispensable(region)) {
+        for region in
+            missing.iter().filter(|region| !missing_regions.is_result_complete_without_region(region))
+        {
             self.missing_region_counts.get_or_create(&[("region", region.clone())]).inc();
         }
 
-        let mut coverage = Coverage { own_region, ..self.region_coverage(&missing_regions, &provenance) };
+        let mut coverage =
+            Coverage { own_region, ..self.compute_query_region_coverage(&missing_regions, &provenance) };
         if self.scope != RuleScope::Local {
             coverage.past_outages = self.outages.latest_outages(tenant);
         }
@@ -96,13 +99,17 @@ impl RuleQueries {
         (outcome.map_err(Failure::from).and_then(|result| to_instant_vector(result.value)), coverage)
     }
 
-    fn region_coverage(&self, missing_regions: &MissingRegions, provenance: &Provenance) -> Coverage {
+    fn compute_query_region_coverage(
+        &self,
+        missing_regions: &MissingRegions,
+        provenance: &Provenance,
+    ) -> Coverage {
         let all_regions = self.federation.regions();
         let mut regions: Vec<String> = all_regions.iter().map(|region| region.name.clone()).collect();
         regions.sort();
 
-        // The series of a region that is a copy of another carry the original's label, and alerts
-        // identify them by that label.
+        // The series of a region that replicates another region carry the original's region label,
+        // and alerts identify their region by that label.
         let with_originals = |names: Vec<String>| -> BTreeSet<String> {
             let originals = all_regions
                 .iter()
@@ -111,8 +118,8 @@ impl RuleQueries {
             originals.chain(names.iter().cloned()).collect()
         };
 
-        let unavailable = with_originals(missing_regions.region_names());
-        let [in_newest, in_many] = provenance.regions_missing_from_recordings(&regions);
+        let unavailable = with_originals(missing_regions.missing_region_names());
+        let [in_newest, in_many] = provenance.regions_missing_from_rule_samples(&regions);
         let mut missing = &unavailable | &in_newest;
         let degraded = &with_originals(missing_regions.incomplete_regions()) - &missing;
         missing.extend(degraded.iter().cloned());
@@ -120,7 +127,7 @@ impl RuleQueries {
         missing.extend(gaps.iter().cloned());
 
         Coverage {
-            with_data: provenance.regions_with_data(&regions),
+            with_data: provenance.regions_contributing_to_result(&regions),
             regions,
             unavailable,
             degraded,
@@ -137,9 +144,9 @@ impl RuleQueries {
 }
 
 impl ruler::Queries for RuleQueries {
-    fn engine_for_scope(&self, scope: RuleScope) -> Option<Arc<dyn ruler::Queries>> {
-        let frontend = self.frontend.for_global_rules(Arc::clone(&self.federation));
-        let background = self.background.with_reader(Arc::clone(&self.federation) as _);
+    fn query_engine_for_rule_scope(&self, scope: RuleScope) -> Option<Arc<dyn ruler::Queries>> {
+        let frontend = self.frontend.frontend_for_global_rules(Arc::clone(&self.federation));
+        let background = self.background.with_shard_reader(Arc::clone(&self.federation) as _);
         (scope != RuleScope::Local)
             .then(|| Arc::new(Self { frontend, background, scope, ..self.clone() }) as _)
     }
@@ -152,7 +159,7 @@ impl ruler::Queries for RuleQueries {
         _rule: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
         Box::pin(async move {
-            let (result, coverage) = self.evaluate_over_regions(tenant, expr, time, &|_| true).await;
+            let (result, coverage) = self.evaluate_query_across_regions(tenant, expr, time, &|_| true).await;
             let is_allowed = self.scope == RuleScope::Partial || coverage.unavailable.is_empty();
             if is_allowed { result } else { Err(regions_unavailable_error(coverage.warnings)) }
         })
@@ -165,7 +172,7 @@ impl ruler::Queries for RuleQueries {
         time: i64,
         depends_on: &'a RegionFilter<'a>,
     ) -> BoxFuture<'a, RegionalResult> {
-        Box::pin(self.evaluate_over_regions(tenant, expr, time, depends_on))
+        Box::pin(self.evaluate_query_across_regions(tenant, expr, time, depends_on))
     }
 
     fn instant_queries<'a>(
@@ -191,7 +198,13 @@ impl ruler::Queries for RuleQueries {
         Box::pin(async move {
             match self
                 .background
-                .range_query(expr, grid.start, grid.end(), grid.step, &Options::for_tenant(tenant.clone()))
+                .range_query(
+                    expr,
+                    grid.start,
+                    grid.last_step_time(),
+                    grid.step,
+                    &Options::for_tenant(tenant.clone()),
+                )
                 .await?
                 .value
             {
@@ -216,7 +229,13 @@ impl ruler::Queries for RuleQueries {
             };
             Ok(self
                 .frontend
-                .select_raw("aggregation", selections, &Options::for_tenant(tenant.clone()), (), visit)
+                .select_raw_samples(
+                    "aggregation",
+                    selections,
+                    &Options::for_tenant(tenant.clone()),
+                    (),
+                    visit,
+                )
                 .await?)
         })
     }
@@ -236,7 +255,7 @@ impl ruler::Queries for RuleQueries {
         })
     }
 
-    fn last_samples<'a>(
+    fn query_last_sample_per_series<'a>(
         &'a self,
         tenant: &'a TenantId,
         matchers: Vec<Matcher>,
@@ -246,7 +265,7 @@ impl ruler::Queries for RuleQueries {
             let options = Options::for_tenant(tenant.clone());
             let selections = vec![RawSelection { matchers, range }];
 
-            let found = self.frontend.select_raw(
+            let found = self.frontend.select_raw_samples(
                 "rules",
                 selections,
                 &options,

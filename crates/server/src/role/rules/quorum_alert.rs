@@ -73,8 +73,8 @@ impl Rules {
         let loaded = loaded.load_full();
         match self
             .external_alertmanagers
-            .prepare_config(&loaded.alerting)
-            .and_then(|a| Ok((a, self.alerting.prepare_config(&loaded)?)))
+            .validate_config_and_build_clients(&loaded.alerting)
+            .and_then(|a| Ok((a, self.alerting.load_and_validate_alertmanager_config(&loaded)?)))
         {
             Ok((notifier, alerting)) => {
                 self.external_alertmanagers.apply_config(notifier, scraper.discovery_context());
@@ -93,7 +93,7 @@ impl Rules {
 
 impl QuorumWatcher {
     async fn watch_quorum(self) {
-        let built_in = self.alerting.api_handle();
+        let built_in = self.alerting.alerting_api_handle();
         let mut detector = OutageDetector::default();
         let mut firing = None::<OutgoingAlert>;
         let mut next_hold = FALLBACK_AFTER_CHECKS;
@@ -108,19 +108,19 @@ impl QuorumWatcher {
 
             unassigned_checks = if *self.rules_unassigned.borrow() { unassigned_checks + 1 } else { 0 };
             if has_quorum && unassigned_checks == 0 {
-                built_in.record_quorum();
+                built_in.record_quorum_seen();
             } else if has_quorum
                 && unassigned_checks % u64::from(RESEND_AFTER_CHECKS) == 1
                 && built_in.holds_lease()
             {
                 self.resend_firing_alerts(self.clock.now_ms()).await;
             }
-            if quorum.has_meta_quorum && built_in.serves_from_replica() {
-                built_in.serve_from_replica(None).await;
+            if quorum.has_meta_quorum && built_in.is_serving_reads_from_replica() {
+                built_in.load_read_only_alerting_state(None).await;
             }
 
             let now = self.clock.now_ms();
-            if detector.lost_checks() == 0 {
+            if detector.checks_without_quorum() == 0 {
                 (next_hold, next_resend) = (FALLBACK_AFTER_CHECKS, 0);
                 if let Some(alert) = firing.take() {
                     tracing::info!("quorum restored: {NAME} is resolved");
@@ -130,26 +130,27 @@ impl QuorumWatcher {
             }
 
             let Some(labels) = self.alerting.external_labels.load_full() else { continue };
-            let needs_replica =
-                !quorum.has_meta_quorum && !built_in.holds_lease() && !built_in.serves_from_replica();
+            let needs_replica = !quorum.has_meta_quorum
+                && !built_in.holds_lease()
+                && !built_in.is_serving_reads_from_replica();
             if needs_replica
-                && detector.lost_checks() >= FALLBACK_AFTER_CHECKS
-                && let Err(error) = self.alerting.serve_from_local_replica().await
-                && detector.lost_checks() >= next_hold
+                && detector.checks_without_quorum() >= FALLBACK_AFTER_CHECKS
+                && let Err(error) = self.alerting.serve_alerts_from_local_replica().await
+                && detector.checks_without_quorum() >= next_hold
             {
                 tracing::error!(%error, "failed to read the alerts in this node's replica");
             }
 
-            if detector.lost_checks() >= next_hold {
-                next_hold = detector.lost_checks() + RESEND_AFTER_CHECKS;
+            if detector.checks_without_quorum() >= next_hold {
+                next_hold = detector.checks_without_quorum() + RESEND_AFTER_CHECKS;
                 self.resend_firing_alerts(now).await;
             }
 
-            if detector.should_fire()
-                && detector.lost_checks() >= next_resend
+            if detector.should_fire_quorum_alert()
+                && detector.checks_without_quorum() >= next_resend
                 && (firing.is_some() || self.should_send_alert(&quorum))
             {
-                next_resend = detector.lost_checks() + RESEND_AFTER_CHECKS;
+                next_resend = detector.checks_without_quorum() + RESEND_AFTER_CHECKS;
                 let fresh = quorum_lost_alert(describe_quorum_loss(&quorum), &labels, now);
                 if firing.is_none() {
                     tracing::error!(summary = fresh.annotations.get("summary"), "{NAME} fires");
@@ -166,9 +167,9 @@ impl QuorumWatcher {
     /// alerting lease sends it. If no lease can be granted, every candidate for the lease sends it.
     /// So does any node that cannot reach a candidate.
     fn should_send_alert(&self, quorum: &Quorum) -> bool {
-        self.alerting.api_handle().holds_lease()
+        self.alerting.alerting_api_handle().holds_lease()
             || !quorum.has_meta_quorum && self.alerting.has_role
-            || !self.alerting.has_lease_candidate_among(&quorum.reachable)
+            || !self.alerting.has_alerting_lease_candidate_among(&quorum.reachable)
     }
 
     async fn send_alert(&self, outgoing: OutgoingAlert) {
@@ -189,7 +190,7 @@ impl QuorumWatcher {
                 owner: owner.map(|tenant| tenant.to_string()),
                 evidence: None,
             };
-            self.alerting.api_handle().put_built_in_alert(alert).await;
+            self.alerting.alerting_api_handle().put_built_in_alert(alert).await;
         }
     }
 
@@ -213,8 +214,14 @@ impl QuorumWatcher {
             evidence: None,
         };
 
-        let alerts: Vec<OutgoingAlert> =
-            self.alerting.api_handle().firing_rule_alerts().await.into_iter().map(to_outgoing).collect();
+        let alerts: Vec<OutgoingAlert> = self
+            .alerting
+            .alerting_api_handle()
+            .firing_rule_alerts()
+            .await
+            .into_iter()
+            .map(to_outgoing)
+            .collect();
         self.external_alertmanagers.enqueue_alerts(&alerts, |alert| alert.expr.clone());
     }
 }

@@ -37,7 +37,7 @@ pub(super) struct RegionOutages {
 
 impl RegionOutages {
     /// Starts the task that probes the regions for outages. Must be called inside a Tokio runtime.
-    pub(super) fn start_probing(federation: Arc<Federation>, clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(super) fn start_probing_regions(federation: Arc<Federation>, clock: Arc<dyn Clock>) -> Arc<Self> {
         let outages = Arc::new(Self { clock, outages: Mutex::default(), last_use: Mutex::default() });
         tokio::spawn(Self::probe_regions(Arc::downgrade(&outages), federation));
         outages
@@ -75,7 +75,7 @@ impl RegionOutages {
     /// Probes one region and updates its outage. `previous_probe_ms` is the time at which the
     /// previous probe ended.
     async fn probe_region(&self, region: &Region, tenant: &TenantId, previous_probe_ms: i64) {
-        let status = region.link.probe_status(tenant).await;
+        let status = region.link.probe_region_endpoints(tenant).await;
         let is_available = status.endpoints.iter().any(|(_, outcome)| outcome.is_ok());
         let mut outages = self.outages.lock();
         let now = self.clock.now_ms();

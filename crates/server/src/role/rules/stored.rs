@@ -115,7 +115,12 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
     }
 
     /// Fails if storing `group` under `key` would exceed a limit of `tenant`.
-    fn check_limits(&self, tenant: &TenantId, key: &[u8], group: &GroupSpec) -> Result<(), Failure> {
+    fn check_tenant_rule_limits(
+        &self,
+        tenant: &TenantId,
+        key: &[u8],
+        group: &GroupSpec,
+    ) -> Result<(), Failure> {
         let table = self.limits.load();
         let limits = table.for_tenant(tenant.as_str());
         let rules = group.rules.len() as u64;
@@ -137,7 +142,7 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
 
     /// Commits the writes that `plan` returns, retrying on conflicts. Returns `false` if `plan`
     /// returns `None`.
-    async fn commit_change(
+    async fn commit_rule_group_change(
         &self,
         plan: impl Fn() -> Result<Option<Vec<CoordinationWrite>>, Failure>,
     ) -> Result<bool, Failure> {
@@ -170,7 +175,7 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
 }
 
 impl RuleStore for StoredRuleGroups {
-    fn list_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure> {
+    fn list_rule_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure> {
         let mut namespaces = Namespaces::new();
         let records = self.coordinator.scan_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
         for (namespace, group) in records.iter().filter_map(|(key, text)| self.parse_group(key, text)) {
@@ -179,7 +184,7 @@ impl RuleStore for StoredRuleGroups {
         Ok(namespaces)
     }
 
-    fn set_group<'a>(
+    fn store_rule_group<'a>(
         &'a self,
         tenant: &'a TenantId,
         namespace: &'a str,
@@ -188,15 +193,15 @@ impl RuleStore for StoredRuleGroups {
         Box::pin(async move {
             let write =
                 (group_key(tenant, namespace, &group.name), Some(group.to_yaml_document().into_bytes()));
-            self.commit_change(|| {
-                self.check_limits(tenant, &write.0, &group).map(|()| Some(vec![write.clone()]))
+            self.commit_rule_group_change(|| {
+                self.check_tenant_rule_limits(tenant, &write.0, &group).map(|()| Some(vec![write.clone()]))
             })
             .await
             .map(|_| ())
         })
     }
 
-    fn remove_groups<'a>(
+    fn remove_rule_groups<'a>(
         &'a self,
         tenant: &'a TenantId,
         namespace: &'a str,
@@ -213,7 +218,7 @@ impl RuleStore for StoredRuleGroups {
                     .collect();
                 Ok(Some(deletions).filter(|deletions| !deletions.is_empty()))
             };
-            self.commit_change(plan).await
+            self.commit_rule_group_change(plan).await
         })
     }
 }

@@ -36,7 +36,7 @@ impl Contents {
 impl MemoryFiles {
     /// Lets `changes` more file modifications succeed and fails all later ones as on a full disk.
     /// `None` clears the fault.
-    pub fn fail_after_changes(&self, changes: Option<u64>) {
+    pub fn simulate_full_disk_after_changes(&self, changes: Option<u64>) {
         self.0.lock().changes_left = changes;
     }
 
@@ -83,7 +83,7 @@ impl Files for MemoryFiles {
         Ok(())
     }
 
-    fn list_names(&self, prefix: &str) -> io::Result<Vec<String>> {
+    fn list_file_names(&self, prefix: &str) -> io::Result<Vec<String>> {
         Ok(self.0.lock().files.keys().filter(|name| name.starts_with(prefix)).cloned().collect())
     }
 

@@ -12,7 +12,7 @@ use super::{LogFile, LogFiles};
 /// The unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
 
-/// A fault to inject.
+/// A disk fault to inject into the in-memory WAL files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The n-th sync from now (0 = the next) fails. As on Linux, its data is never persisted,
@@ -41,7 +41,8 @@ struct Disk {
     /// The directory entries that survive a power cut.
     durable_names: BTreeMap<String, Arc<Mutex<Content>>>,
     faults: Vec<Fault>,
-    /// The number of faults triggered so far, by kind: syncs, writes, creations.
+    /// The number of injected faults triggered so far: failed syncs, failed writes and failed file
+    /// creations.
     triggered: [u32; 3],
     syncs: u64,
     /// Whether a power cut or kill was simulated, after which all handles to this disk fail.
@@ -84,7 +85,7 @@ impl FaultyFiles {
     /// Returns the directory as it would be after a power cut now. `keep(random)` decides whether
     /// each unsynced sector and each unsynced file name reached the disk, where `random` comes from
     /// a sequence seeded with `seed`. Handles of the old directory fail from now on.
-    pub fn after_power_cut(&self, seed: u64, keep: impl Fn(u64) -> bool) -> Self {
+    pub fn simulate_power_cut(&self, seed: u64, keep: impl Fn(u64) -> bool) -> Self {
         let mut disk = self.disk.lock();
         disk.is_powered_off = true;
 
@@ -131,7 +132,7 @@ impl FaultyFiles {
 
     /// Returns the directory as it would be after kill -9: all written data is visible, synced or
     /// not. Handles of the old directory fail from now on.
-    pub fn after_kill(&self) -> Self {
+    pub fn simulate_process_kill(&self) -> Self {
         let mut disk = self.disk.lock();
         disk.is_powered_off = true;
         let copy = |file: &Arc<Mutex<Content>>| {
@@ -153,7 +154,7 @@ impl FaultyFiles {
 
     /// Returns an independent copy of the directory and leaves this one usable.
     pub fn independent_copy(&self) -> Self {
-        let copy = self.after_kill();
+        let copy = self.simulate_process_kill();
         self.disk.lock().is_powered_off = false;
         copy
     }
@@ -188,7 +189,7 @@ impl FaultyFiles {
 }
 
 /// Decrements `n` and returns whether it was already 0.
-fn decrement_and_check_due(n: &mut u32) -> bool {
+fn decrement_fault_countdown(n: &mut u32) -> bool {
     let was_zero = *n == 0;
     *n = n.saturating_sub(1);
     was_zero
@@ -266,7 +267,7 @@ impl LogFile for FaultyFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.files.check_powered_on()?;
         if self.files.trigger_fault_if_due(
-            |f| if let Fault::Write(n) = f { decrement_and_check_due(n) } else { false },
+            |f| if let Fault::Write(n) = f { decrement_fault_countdown(n) } else { false },
             1,
         ) {
             return Err(io::Error::other("injected write error"));
@@ -287,7 +288,7 @@ impl LogFile for FaultyFile {
         self.files.check_powered_on()?;
         self.files.disk.lock().syncs += 1;
         let failed = self.files.trigger_fault_if_due(
-            |f| if let Fault::Sync(n) = f { decrement_and_check_due(n) } else { false },
+            |f| if let Fault::Sync(n) = f { decrement_fault_countdown(n) } else { false },
             0,
         );
         let mut content = self.content.lock();

@@ -1,4 +1,5 @@
-//! Decides which day gets a new file, and deletes the files that are no longer used.
+//! Decides which day's day file (the immutable samples of one past day) is written next, and
+//! deletes the day files that are no longer used.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ pub(super) struct FileWork {
     /// The days whose file could not be written, each with the number of idle maintenance steps
     /// until the next attempt.
     postponed: BTreeMap<i64, u64>,
-    /// For each day, the log indexes at which its file was last checked for expired and deleted
-    /// samples: the day's last change, and that index capped at the durable index.
+    /// For each day whose file was checked for expired and deleted samples: the log index of the
+    /// day's last change at the time of the check, and that index capped at the last flushed index.
     checked: BTreeMap<i64, (u64, u64)>,
     /// Whether the directory of day files was compared with the database's records since the last
     /// attempt to write a file.
@@ -35,20 +36,20 @@ pub(super) struct FileWork {
 
 impl FileWork {
     /// Returns the day whose file is being written, if any.
-    pub(super) fn day_in_progress(&self) -> Option<i64> {
+    pub(super) fn day_being_rewritten(&self) -> Option<i64> {
         self.rewrite.as_ref().map(|rewrite| rewrite.day)
     }
 
-    pub(super) fn is_postponed(&self, day: i64) -> bool {
+    pub(super) fn is_day_file_write_postponed(&self, day: i64) -> bool {
         self.postponed.contains_key(&day)
     }
 
     /// Abandons the day file that is being written.
-    pub(super) fn abandon_rewrite(&mut self) {
+    pub(super) fn abandon_day_file_rewrite(&mut self) {
         self.rewrite = None;
     }
 
-    pub(super) fn forget_day(&mut self, day: i64) {
+    pub(super) fn clear_day_file_progress(&mut self, day: i64) {
         self.rewrite.take_if(|rewrite| rewrite.day == day);
         self.postponed.remove(&day);
         self.checked.remove(&day);
@@ -57,9 +58,12 @@ impl FileWork {
 
 impl Shard {
     /// Does about `max_bytes` of work on a day file. Returns false if there was nothing to do.
-    pub(super) fn run_day_file_step(&self, work: &mut FileWork, max_bytes: u64) -> bool {
-        let Some((day, rewrite)) =
-            work.rewrite.take().map(|r| (r.day, Ok(Some(r)))).or_else(|| self.begin_next_rewrite(work))
+    pub(super) fn write_day_file_incrementally(&self, work: &mut FileWork, max_bytes: u64) -> bool {
+        let Some((day, rewrite)) = work
+            .rewrite
+            .take()
+            .map(|r| (r.day, Ok(Some(r))))
+            .or_else(|| self.begin_next_day_file_rewrite(work))
         else {
             work.postponed.retain(|_, steps| {
                 *steps -= 1;
@@ -70,7 +74,7 @@ impl Shard {
 
         let result = rewrite.and_then(|rewrite| {
             work.is_dir_reconciled &= rewrite.is_none();
-            rewrite.map_or(Ok(None), |rewrite| rewrite.run_step(self, max_bytes))
+            rewrite.map_or(Ok(None), |rewrite| rewrite.continue_day_file_rewrite(self, max_bytes))
         });
         match result {
             Ok(unfinished) => work.rewrite = unfinished,
@@ -85,9 +89,10 @@ impl Shard {
         true
     }
 
-    /// Returns the next day whose file must be written or checked, with the started rewrite unless
-    /// the check found none necessary. Newer days are queried more, so they come first.
-    fn begin_next_rewrite(
+    /// Finds the next day whose file must be written, or checked for deleted and expired samples.
+    /// Returns the day and the started rewrite, which is `None` if the check found nothing. Newer
+    /// days are queried more, so they come first.
+    fn begin_next_day_file_rewrite(
         &self,
         work: &mut FileWork,
     ) -> Option<(i64, Result<Option<DayRewrite>, StorageError>)> {
@@ -106,19 +111,19 @@ impl Shard {
                 }
             }
 
-            let changed_at = self.days.last_change_index(day);
+            let changed_at = self.days.log_index_of_last_day_change(day);
             let version = (changed_at, changed_at.min(durable));
             if let Some(file) = stored.file.filter(|_| may_have_garbage)
                 && work.checked.insert(day, version) != Some(version)
             {
-                return Some((day, self.begin_rewrite_if_samples_removed(&file)));
+                return Some((day, self.begin_day_file_rewrite_if_samples_removed(&file)));
             }
         }
         None
     }
 
     /// Starts rewriting a day file if it has deleted or expired samples.
-    pub(super) fn begin_rewrite_if_samples_removed(
+    pub(super) fn begin_day_file_rewrite_if_samples_removed(
         &self,
         file: &Arc<DayFile>,
     ) -> Result<Option<DayRewrite>, StorageError> {
@@ -138,7 +143,7 @@ impl Shard {
         }
         let mut reader = DayReader::new(file)?;
         for ordinal in 0..reader.series_count() {
-            let (.., series_ref) = reader.location_of_ordinal(ordinal)?;
+            let (.., series_ref) = reader.locate_series_by_ordinal(ordinal)?;
             if tombstones.iter().any(|tombstone| tombstone.refs.binary_search(&series_ref).is_ok()) {
                 return Ok(true);
             }
@@ -151,20 +156,20 @@ impl Shard {
         Ok(!expired_series_in_file(file, &self.tenants(), &floors)?.is_empty())
     }
 
-    /// Deletes the day files that no record references and no reader holds, and reports recorded
-    /// files that are missing. Must not be called while a day file is being written.
+    /// Deletes the day files that no database record references and no reader holds, and reports
+    /// referenced files that are missing. Must not be called while a day file is being written.
     pub(super) fn remove_unused_day_files(&self, work: &mut FileWork) -> Result<(), StorageError> {
-        let (released, held) = self.days.take_released_files();
+        let (released, held) = self.days.take_unreferenced_day_files();
         work.is_dir_reconciled &= released.is_empty();
         if work.is_dir_reconciled {
             return Ok(());
         }
 
-        self.files.cache.evict_entries_of_owners(&released);
+        self.files.cache.evict_cached_day_files_and_indexes(&released);
         let io_error = |error| {
             StorageError::from_io_error(format!("remove unused day files of shard {}", self.id), &error)
         };
-        let names = self.files.files.list_names(&shard_file_name_prefix(self.id)).map_err(io_error)?;
+        let names = self.files.files.list_file_names(&shard_file_name_prefix(self.id)).map_err(io_error)?;
         let mut unused: hashbrown::HashSet<String> = names.into_iter().collect();
         for file in self.days.day_files().iter().filter(|file| !unused.remove(&file.name)) {
             let error = file.report_corruption(&"it is missing");
@@ -173,8 +178,8 @@ impl Shard {
 
         unused.retain(|name| !held.contains(name));
         if !unused.is_empty() {
-            // Flush first, so that a crash cannot bring back a record that references a deleted
-            // file.
+            // Flush the database first, so that a crash cannot bring back a database record that
+            // references a deleted day file.
             match self.kv.flush() {
                 Err(error) if error.is_disk_full() => {
                     // Files of days before the retention floor can be deleted without the flush:
@@ -184,7 +189,7 @@ impl Shard {
                     let mut expired = unused.extract_if(|name| *name < first_kept);
                     expired.try_for_each(|name| self.files.files.remove(&name)).map_err(io_error)?;
                     self.kv
-                        .flush_without_reserve()
+                        .flush_using_reserved_disk_space()
                         .inspect_err(|_| self.compaction.space.is_exhausted.store(true, Ordering::Relaxed))?;
                 }
                 flushed => flushed?,

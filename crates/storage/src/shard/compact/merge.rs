@@ -16,10 +16,10 @@ use crate::codec::encode_checksummed_record;
 use crate::head::source::NO_SERIES;
 use crate::head::{DAY_MS, Head, day_of};
 use crate::index::MemIndex;
-use crate::kv::{Batch, Family, scan_prefix};
+use crate::kv::{Batch, Family, for_each_key_with_prefix};
 use crate::page::{Mask, MergeInput, PageReader, compact_pages};
 use crate::shard::days::{
-    PART_INDEX, PART_LOCATIONS, PART_REVIVED, PART_SEALED, SEAL_TENANT, encode_locations,
+    PART_INDEX, PART_LOCATIONS, PART_REVIVED, PART_SEALED, SEAL_TENANT, encode_series_locations,
 };
 use crate::shard::keys::{self, PageKey};
 use crate::shard::{MaintenanceProgress, SERIES_PER_LOCK, Shard};
@@ -35,7 +35,8 @@ const MIN_PAGES_TO_COMPACT: u32 = 12;
 /// The bit that is set in the page numbers of compacted pages.
 pub(in crate::shard) const COMPACTED_BIT: u64 = 1 << 63;
 
-/// The labels of a series with its source, slot and ref.
+/// The labels of a series with its storage location: its source (target), its slot (index in the
+/// source) and its series ref.
 pub(in crate::shard) type LocatedSeries = (Labels, (u32, u32, u64));
 
 /// The numbers of pages of one day and group of 64 slots that are waiting for compaction.
@@ -56,7 +57,7 @@ pub(in crate::shard) struct MaintenanceState {
 
 impl MaintenanceState {
     /// Counts a flushed page as waiting for compaction.
-    pub(in crate::shard) fn add_pending_page(&mut self, key: &PageKey) {
+    pub(in crate::shard) fn count_page_pending_compaction(&mut self, key: &PageKey) {
         let pending = self.pending_pages.entry((key.day, key.source, key.group)).or_default();
         if key.is_out_of_order {
             pending.out_of_order += 1;
@@ -77,17 +78,17 @@ impl Shard {
             return Ok(MaintenanceProgress::default());
         }
 
-        self.seal_closed_tiles(usize::MAX, true);
-        self.state.write().head.exemplars.trim_to_budget();
+        self.encode_closed_tiles_into_pages(usize::MAX, true);
+        self.state.write().head.exemplars.drop_exemplars_over_limit();
         std::mem::take(&mut *self.newly_flushed_pages.lock())
             .iter()
-            .for_each(|key| maintenance.add_pending_page(key));
+            .for_each(|key| maintenance.count_page_pending_compaction(key));
         self.drop_expired_days(self.retention_floor(), &mut maintenance)?;
 
         let progress = self.run_compaction_step(&mut maintenance, max_bytes);
         // Unused day files are removed even after a failed step, which may have lacked the disk
         // space that this frees.
-        if maintenance.files.day_in_progress().is_none() {
+        if maintenance.files.day_being_rewritten().is_none() {
             self.remove_unused_day_files(&mut maintenance.files)?;
         }
         progress
@@ -110,9 +111,10 @@ impl Shard {
         days.extend(self.days.unsealed_days());
         days.retain(|day| self.is_day_complete(*day));
         let writes_files = self.compaction.writes_day_files.load(Ordering::Relaxed);
-        let mut day_file_days: BTreeSet<i64> = maintenance.files.day_in_progress().into_iter().collect();
-        day_file_days
-            .extend(days.iter().filter(|day| writes_files && !maintenance.files.is_postponed(**day)));
+        let mut day_file_days: BTreeSet<i64> = maintenance.files.day_being_rewritten().into_iter().collect();
+        day_file_days.extend(
+            days.iter().filter(|day| writes_files && !maintenance.files.is_day_file_write_postponed(**day)),
+        );
         days.retain(|day| !day_file_days.contains(day));
         let is_complete = |day: i64| days.contains(&day);
 
@@ -133,7 +135,7 @@ impl Shard {
                 return Ok(progress);
             }
             maintenance.pending_pages.remove(&group);
-            self.compact_slot_group(group, is_complete(group.0), &mut progress)?;
+            self.compact_pages_of_series_group(group, is_complete(group.0), &mut progress)?;
         }
 
         let live = self.days.unsealed_days();
@@ -146,12 +148,13 @@ impl Shard {
             }
         }
 
-        progress.has_more = writes_files && self.run_day_file_step(&mut maintenance.files, max_bytes);
-        if maintenance.files.day_in_progress().is_none() {
+        progress.has_more =
+            writes_files && self.write_day_file_incrementally(&mut maintenance.files, max_bytes);
+        if maintenance.files.day_being_rewritten().is_none() {
             day_file_days.retain(|day| !self.days.get(*day).has_pages);
             maintenance.pending_pages.retain(|(day, ..), _| !day_file_days.contains(day));
             progress.has_more |= self.unload_evicted_series()?;
-            self.remove_retired_sources()?;
+            self.remove_retired_targets_from_head()?;
         }
         Ok(progress)
     }
@@ -166,14 +169,14 @@ impl Shard {
     fn drop_expired_days(&self, floor: i64, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
         let expired: Vec<i64> = self.days.stored.read().range(..day_of(floor)).map(|(day, _)| *day).collect();
         for day in expired {
-            let from = keys::day_prefix(day, self.id);
+            let from = keys::shard_day_key_prefix(day, self.id);
             let until = crate::kv::prefix_end(&from).unwrap_or_else(|| vec![0xff; 10]);
             self.kv.drop_range(Family::Pages, &from, &until)?;
             self.kv.drop_range(Family::Index, &from, &until)?;
             self.days.remove(day);
-            maintenance.files.forget_day(day);
-            self.page_spans().clear_day_spans(day);
-            self.invalidate_page_indexes(|indexed_day| indexed_day == day);
+            maintenance.files.clear_day_file_progress(day);
+            self.stored_page_time_spans().clear_day_time_spans(day);
+            self.invalidate_page_label_indexes(|indexed_day| indexed_day == day);
             maintenance.pending_pages.retain(|(d, ..), _| *d != day);
         }
         Ok(())
@@ -183,29 +186,34 @@ impl Shard {
     /// Neither is known after a restart.
     fn scan_pages_of_unsealed_days(&self, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
         let live = self.days.unsealed_days();
-        let spans = self.page_spans();
+        let spans = self.stored_page_time_spans();
         maintenance.pending_pages.clear();
         for day in live {
-            scan_prefix(&*self.kv, Family::Pages, &keys::day_prefix(day, self.id), |key, value| {
-                if let Some(key) = PageKey::decode(key) {
-                    spans.add_page(&key);
-                    // A corrupt page is not counted as small and not reported here; the queries
-                    // that need it report the corruption.
-                    let rows = PageReader::open(value).map_or(usize::MAX, |page| max_series_rows(&page));
-                    if key.is_out_of_order || rows < SMALL_ROWS {
-                        maintenance.add_pending_page(&key);
+            for_each_key_with_prefix(
+                &*self.kv,
+                Family::Pages,
+                &keys::shard_day_key_prefix(day, self.id),
+                |key, value| {
+                    if let Some(key) = PageKey::decode(key) {
+                        spans.record_page_time_span(&key);
+                        // A corrupt page is not counted as small and not reported here; the queries
+                        // that need it report the corruption.
+                        let rows = PageReader::open(value).map_or(usize::MAX, |page| max_series_rows(&page));
+                        if key.is_out_of_order || rows < SMALL_ROWS {
+                            maintenance.count_page_pending_compaction(&key);
+                        }
                     }
-                }
-                Ok(())
-            })?;
-            spans.mark_day_complete(day);
+                    Ok(())
+                },
+            )?;
+            spans.mark_day_time_spans_known(day);
         }
         Ok(())
     }
 
     /// Compacts the small and the out-of-order pages of one day and group of 64 slots, together
     /// with the large pages that the out-of-order pages overlap.
-    fn compact_slot_group(
+    fn compact_pages_of_series_group(
         &self,
         (day, source, group): (i64, u32, u32),
         is_day_complete: bool,
@@ -213,22 +221,25 @@ impl Shard {
     ) -> Result<(), StorageError> {
         let mut pages: Vec<(PageKey, PageReader<Vec<u8>>)> = Vec::new();
         let mut corruption = None;
-        scan_prefix(
+        for_each_key_with_prefix(
             &*self.kv,
             Family::Pages,
-            &keys::group_prefix(day, self.id, source, group),
+            &keys::slot_group_page_key_prefix(day, self.id, source, group),
             |key, value| {
                 let Some(key) = PageKey::decode(key) else { return Ok(()) };
                 match PageReader::open(value.to_vec()) {
                     Ok(page) => pages.push((key, page)),
-                    Err(e) => corruption = Some(self.report_corruption(&key.describe(), e.to_string())),
+                    Err(e) => {
+                        corruption =
+                            Some(self.report_corruption(&key.format_page_description(), e.to_string()))
+                    }
                 }
                 Ok(())
             },
         )?;
         if let Some(error) = corruption {
-            // Leave the pages of these slots unchanged if one is corrupt, so that reads keep
-            // reporting the corruption.
+            // Do not compact this group of pages if one is corrupt, so that reads keep reporting
+            // the corruption.
             tracing::error!(shard = %self.id, %error, "corrupt page; skipping compaction of its neighbors");
             return Ok(());
         }
@@ -236,7 +247,7 @@ impl Shard {
         let out_of_order_ranges: Vec<TimeRange> = pages
             .iter()
             .filter(|(key, _)| key.is_out_of_order)
-            .map(|(key, _)| TimeRange::closed(key.min_time, key.max_time))
+            .map(|(key, _)| TimeRange::from_inclusive_bounds(key.min_time, key.max_time))
             .collect();
         let includes_out_of_order = !out_of_order_ranges.is_empty()
             && (is_day_complete || out_of_order_ranges.len() >= MIN_PAGES_TO_COMPACT as usize);
@@ -245,13 +256,14 @@ impl Shard {
                 return includes_out_of_order;
             }
             max_series_rows(page) < SMALL_ROWS
-                || includes_out_of_order && out_of_order_ranges.iter().any(|range| page.overlaps(*range))
+                || includes_out_of_order
+                    && out_of_order_ranges.iter().any(|range| page.overlaps_time_range(*range))
         });
         if pages.len() < 2 && !includes_out_of_order {
             return Ok(());
         }
 
-        pages.sort_by_key(|(key, page)| (key.is_out_of_order, page.meta().sequence, key.min_time));
+        pages.sort_by_key(|(key, page)| (key.is_out_of_order, page.page_metadata().sequence, key.min_time));
         let Some(masks) = self.deletion_masks((day, source), &pages)? else { return Ok(()) };
         let inputs: Vec<MergeInput<'_, Vec<u8>>> =
             pages.iter().zip(&masks).map(|((_, page), masks)| MergeInput { page, masks }).collect();
@@ -273,7 +285,7 @@ impl Shard {
             .unwrap_or(0)
             | COMPACTED_BIT;
         let mut written = 0;
-        let spans = self.page_spans();
+        let spans = self.stored_page_time_spans();
         let merged = compact_pages(&inputs, TARGET_ROWS, |bytes, summary| {
             let key = PageKey {
                 day,
@@ -285,7 +297,7 @@ impl Shard {
                 max_time: summary.max_time,
                 number,
             };
-            spans.add_page(&key);
+            spans.record_page_time_span(&key);
             written += bytes.len() as u64;
             batch.put(Family::Pages, key.encode(), bytes);
         });
@@ -301,8 +313,8 @@ impl Shard {
         self.kv.write(batch)
     }
 
-    /// Returns the ranges that tombstones delete from each page, or `None` if a series is neither
-    /// in the head nor in the day's index.
+    /// Returns the time ranges that tombstones delete from each of `pages`, or `None` if a series
+    /// of a page is neither in the head nor in the day's index.
     fn deletion_masks(
         &self,
         (day, source): (i64, u32),
@@ -328,19 +340,24 @@ impl Shard {
     /// its pages.
     fn seal_day(&self, day: i64) -> Result<(), StorageError> {
         let mut slots: Vec<(u32, u32)> = Vec::new();
-        scan_prefix(&*self.kv, Family::Pages, &keys::day_prefix(day, self.id), |key, value| {
-            let Some(key) = PageKey::decode(key) else { return Ok(()) };
-            match PageReader::open(value) {
-                Ok(page) => slots.extend(page.iter_series().map(|s| (key.source, s.slot))),
-                // A corrupt page is skipped. Its series are still indexed if they have other pages,
-                // and queries that read it report the corruption.
-                Err(e) => {
-                    let error = self.report_corruption(&key.describe(), e.to_string());
-                    tracing::error!(shard = %self.id, %error, "corrupt page while sealing an index");
+        for_each_key_with_prefix(
+            &*self.kv,
+            Family::Pages,
+            &keys::shard_day_key_prefix(day, self.id),
+            |key, value| {
+                let Some(key) = PageKey::decode(key) else { return Ok(()) };
+                match PageReader::open(value) {
+                    Ok(page) => slots.extend(page.iter_series().map(|s| (key.source, s.slot))),
+                    // A corrupt page is skipped. Its series are still indexed if they have other pages,
+                    // and queries that read it report the corruption.
+                    Err(e) => {
+                        let error = self.report_corruption(&key.format_page_description(), e.to_string());
+                        tracing::error!(shard = %self.id, %error, "corrupt page while sealing an index");
+                    }
                 }
-            }
-            Ok(())
-        })?;
+                Ok(())
+            },
+        )?;
         slots.sort_unstable();
         slots.dedup();
 
@@ -379,7 +396,7 @@ impl Shard {
         // The new index lists every series of the previous one, so it can be written before the day
         // is marked as sealed.
         self.kv.write(batch)?;
-        self.invalidate_page_indexes(|indexed_day| indexed_day == day);
+        self.invalidate_page_label_indexes(|indexed_day| indexed_day == day);
 
         // A flush that adds pages to the day would unseal it again, so block flushes until the day
         // is marked as sealed.
@@ -394,19 +411,19 @@ impl Shard {
             if has_samples_in_memory(&state.head, day) {
                 return Ok(());
             }
-            self.days.set_sealed(day);
-            state.spans.clear_day_spans(day);
+            self.days.mark_day_sealed(day);
+            state.spans.clear_day_time_spans(day);
         }
 
         let mut batch = Batch::default();
-        let seal_key = |part| keys::index_key(day, self.id, SEAL_TENANT, part);
+        let seal_key = |part| keys::day_index_key(day, self.id, SEAL_TENANT, part);
         batch.put(Family::Index, seal_key(PART_SEALED), encode_checksummed_record(1, b"sealed"));
         batch.delete(Family::Index, seal_key(PART_REVIVED));
         self.kv.write(batch)
     }
 
-    /// Returns whether a flush has added a series to the day since `slots` (ascending) was
-    /// collected in this step.
+    /// Returns whether a flush has added a series to `day` since this maintenance step collected
+    /// `slots`, the ascending list of the day's series.
     fn has_newly_flushed_series(&self, day: i64, slots: &[(u32, u32)]) -> Result<bool, StorageError> {
         let new_pages: Vec<PageKey> =
             self.newly_flushed_pages.lock().iter().filter(|key| key.day == day).copied().collect();
@@ -441,14 +458,14 @@ pub(in crate::shard) fn put_day_index(
     }
     let mut bytes = Vec::new();
     let name = || format!("index of day {day}, tenant {tenant}");
-    index.seal_into(&mut bytes).map_err(|e| StorageError::corrupt(name(), e.to_string()))?;
+    index.serialize_index_into(&mut bytes).map_err(|e| StorageError::corrupt(name(), e.to_string()))?;
 
     let locations: Vec<(u32, u32, u64)> = series.into_iter().map(|(_, location)| location).collect();
-    batch.put(Family::Index, keys::index_key(day, shard, tenant, PART_INDEX), bytes);
+    batch.put(Family::Index, keys::day_index_key(day, shard, tenant, PART_INDEX), bytes);
     batch.put(
         Family::Index,
-        keys::index_key(day, shard, tenant, PART_LOCATIONS),
-        encode_locations(&locations),
+        keys::day_index_key(day, shard, tenant, PART_LOCATIONS),
+        encode_series_locations(&locations),
     );
     Ok(())
 }

@@ -12,13 +12,14 @@ use crate::StorageError;
 use crate::day_file::DayFile;
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
-use crate::kv::{Batch, Family, scan_prefix};
+use crate::kv::{Batch, Family, for_each_key_with_prefix};
 use crate::page::{Mask, MergeInput, PageReader, compact_pages};
 use crate::shard::keys::{self, PageKey, StateKind};
 use crate::shard::read::selection::{day_range, ranges_overlap};
 use crate::shard::{CleanupStats, Shard};
 
-/// Refs of series that are no longer in the head, by source and slot.
+/// Refs of series that are no longer in the head, by source (target) and slot (index in the
+/// source).
 pub(in crate::shard) type EvictedRefs = HashMap<(u32, u32), u64>;
 
 impl Shard {
@@ -38,7 +39,7 @@ impl Shard {
 
         // Abandons the day file that is being written, because it may have been started before
         // these deletions.
-        maintenance.files.abandon_rewrite();
+        maintenance.files.abandon_day_file_rewrite();
         let mut days = self.stored_days();
         days.retain(|day| {
             tombstones.iter().any(|tombstone| ranges_overlap(tombstone.range, day_range(*day)))
@@ -46,8 +47,8 @@ impl Shard {
 
         // Tombstones that only replace sample values can be created every minute. They must not
         // cost a pass over the whole day, and the old values need not be physically erased.
-        let must_erase = !tombstones.iter().all(Tombstone::is_replacement);
-        let sources = if must_erase { None } else { self.tombstoned_sources(&tombstones) };
+        let must_erase = !tombstones.iter().all(Tombstone::is_sample_replacement);
+        let sources = if must_erase { None } else { self.source_ids_of_tombstoned_series(&tombstones) };
         let mut rewritten: BTreeSet<i64> = BTreeSet::new();
         for day in days {
             let stored = self.days.get(day);
@@ -55,7 +56,7 @@ impl Shard {
                 self.purge_from_day_file(&file, &mut stats)?;
             }
             if stored.has_pages
-                && self.purge_from_day_pages(day, sources.as_ref(), &tombstones, &mut stats)?
+                && self.purge_deleted_samples_from_pages(day, sources.as_ref(), &tombstones, &mut stats)?
                 && must_erase
             {
                 rewritten.insert(day);
@@ -64,14 +65,14 @@ impl Shard {
         }
 
         self.remove_unused_day_files(&mut maintenance.files)?;
-        self.compaction.reclaim_space(&*self.kv, 0)?;
+        self.compaction.reclaim_space_of_deleted_pages(&*self.kv, 0)?;
 
         // The old pages remain in the database's files until those are compacted. If that fails,
         // the tombstones are kept, which causes a retry, and the error is returned to the caller.
         rewritten.extend(self.uncompacted_days.lock().iter());
         for day in rewritten {
             self.uncompacted_days.lock().insert(day);
-            let from = keys::day_prefix(day, self.id);
+            let from = keys::shard_day_key_prefix(day, self.id);
             if let Some(until) = crate::kv::prefix_end(&from) {
                 self.kv.compact_range(Family::Pages, &from, &until)?;
             }
@@ -86,25 +87,26 @@ impl Shard {
     }
 
     fn purge_from_day_file(&self, file: &Arc<DayFile>, stats: &mut CleanupStats) -> Result<(), StorageError> {
-        let Some(rewrite) = self.begin_rewrite_if_samples_removed(file)? else { return Ok(()) };
-        rewrite.run_step(self, u64::MAX)?;
+        let Some(rewrite) = self.begin_day_file_rewrite_if_samples_removed(file)? else { return Ok(()) };
+        rewrite.continue_day_file_rewrite(self, u64::MAX)?;
         let size = self.days.get(file.day).file.map_or(0, |new| new.record.id.size);
         stats.pages += 1;
         stats.freed_bytes += file.record.id.size.saturating_sub(size);
         Ok(())
     }
 
-    /// Returns the sources of the series of `tombstones`, or `None` unless all these series are in
-    /// the head.
-    fn tombstoned_sources(&self, tombstones: &[Tombstone]) -> Option<BTreeSet<u32>> {
+    /// Returns the ids of the sources (targets) that own the series of `tombstones`, or `None`
+    /// unless all these series are in the head.
+    fn source_ids_of_tombstoned_series(&self, tombstones: &[Tombstone]) -> Option<BTreeSet<u32>> {
         let series = &self.state.read().head.series;
         let refs = tombstones.iter().flat_map(Tombstone::series_refs);
-        refs.map(|series_ref| Some(series.source_and_slot(series.find_any_by_ref(*series_ref)?).0)).collect()
+        refs.map(|series_ref| Some(series.series_location_in_head(series.find_any_by_ref(*series_ref)?).0))
+            .collect()
     }
 
-    /// Removes deleted samples from a day's pages of `sources`, or of all sources if it is `None`.
-    /// Returns whether any page was rewritten.
-    fn purge_from_day_pages(
+    /// Removes deleted samples from a day's storage pages of the targets in `sources`, or of all
+    /// targets if it is `None`. Returns whether any page was rewritten.
+    fn purge_deleted_samples_from_pages(
         &self,
         day: i64,
         sources: Option<&BTreeSet<u32>>,
@@ -117,12 +119,12 @@ impl Shard {
         };
         let prefixes = match sources {
             Some(sources) => {
-                sources.iter().map(|source| keys::source_prefix(day, self.id, *source)).collect()
+                sources.iter().map(|source| keys::source_page_key_prefix(day, self.id, *source)).collect()
             }
-            None => vec![keys::day_prefix(day, self.id)],
+            None => vec![keys::shard_day_key_prefix(day, self.id)],
         };
         for prefix in prefixes {
-            scan_prefix(&*self.kv, Family::Pages, &prefix, |key, _| {
+            for_each_key_with_prefix(&*self.kv, Family::Pages, &prefix, |key, _| {
                 page_keys.extend(PageKey::decode(key).filter(overlaps));
                 Ok(())
             })?;
@@ -135,7 +137,7 @@ impl Shard {
             let page = match PageReader::open(bytes) {
                 Ok(page) => page,
                 Err(error) => {
-                    let error = self.report_corruption(&key.describe(), error.to_string());
+                    let error = self.report_corruption(&key.format_page_description(), error.to_string());
                     tracing::error!(shard = %self.id, %error, "corrupt page; its deleted samples stay on disk");
                     stats.skipped_pages += 1;
                     continue;
@@ -181,7 +183,7 @@ impl Shard {
                 Some(series_ref) => Some(series_ref),
                 None => {
                     if evicted_refs.is_none() {
-                        *evicted_refs = Some(self.load_evicted_refs(day)?);
+                        *evicted_refs = Some(self.load_evicted_series_refs(day)?);
                     }
                     evicted_refs.as_ref().and_then(|refs| refs.get(&(source, series.slot)).copied())
                 }
@@ -189,8 +191,8 @@ impl Shard {
             let Some(series_ref) = series_ref else { return Ok(None) };
 
             for tombstone in tombstones {
-                if page.meta().last_sequence.0 <= tombstone.index
-                    && page.overlaps(tombstone.range)
+                if page.page_metadata().last_sequence.0 <= tombstone.index
+                    && page.overlaps_time_range(tombstone.range)
                     && tombstone.refs.binary_search(&series_ref).is_ok()
                 {
                     masks.push(Mask { slot: series.slot, range: tombstone.range });
@@ -201,11 +203,11 @@ impl Shard {
     }
 
     /// Returns the refs of all series in the page indexes of a day.
-    fn load_evicted_refs(&self, day: i64) -> Result<EvictedRefs, StorageError> {
+    fn load_evicted_series_refs(&self, day: i64) -> Result<EvictedRefs, StorageError> {
         let n_tenants = self.state.read().head.tenants.len() as u32;
         let mut refs = EvictedRefs::new();
         for tenant in 0..n_tenants {
-            let Some(sealed) = self.page_index(day, tenant)? else { continue };
+            let Some(sealed) = self.label_index_of_day_pages(day, tenant)? else { continue };
             refs.extend(
                 sealed.locations.iter().map(|(source, slot, series_ref)| ((*source, *slot), *series_ref)),
             );
@@ -227,7 +229,7 @@ impl Shard {
             let new_key = PageKey { min_time, max_time, number: key.number | COMPACTED_BIT, ..*key };
             pages.push((new_key.encode(), bytes));
         });
-        rewritten.map_err(|e| self.report_corruption(&key.describe(), e.to_string()))?;
+        rewritten.map_err(|e| self.report_corruption(&key.format_page_description(), e.to_string()))?;
 
         let old_key = key.encode();
         let mut batch = Batch::default();
@@ -235,8 +237,8 @@ impl Shard {
         let mut written = 0;
         for (new_key, bytes) in pages {
             if new_key != old_key && self.kv.get(Family::Pages, &new_key)?.is_some() {
-                // Pages of one flush share their number, so the new key can collide with another
-                // page. Leave this page unchanged then.
+                // Pages of one flush share their page number, so the rewritten page's key can
+                // collide with that of another page. Leave this page unchanged then.
                 stats.skipped_pages += 1;
                 return Ok(());
             }
@@ -256,7 +258,10 @@ impl Shard {
         let indexes: BTreeSet<u64> = tombstones.iter().map(|t| t.index).collect();
         let mut batch = Batch::default();
         for index in &indexes {
-            batch.delete(Family::State, keys::state_key_u64(self.id, StateKind::Tombstone, *index));
+            batch.delete(
+                Family::State,
+                keys::shard_state_key_with_u64_id(self.id, StateKind::Tombstone, *index),
+            );
         }
         self.kv.write(batch)?;
         Arc::make_mut(&mut self.state.write().head.tombstones).retain(|t| !indexes.contains(&t.index));

@@ -17,7 +17,7 @@ use crate::entry::SlotId;
 use crate::head::{Tombstone, day_of};
 use crate::index::SeriesIndex as _;
 use crate::kv::{Batch, Cursor, Family};
-use crate::page::{PageReader, PageScratch, Precedence, merge_series_parts};
+use crate::page::{PageReader, PageScratch, Precedence, merge_samples_by_precedence};
 use crate::retention::SeriesFloors;
 use crate::shard::keys::{self, PageKey};
 use crate::shard::read::samples::remove_samples_in_range;
@@ -31,8 +31,8 @@ const SPACE_FACTOR: u64 = 2;
 #[derive(Debug)]
 pub(super) struct DayRewrite {
     pub(super) day: i64,
-    /// The log index of the day's last change when the rewrite began. `None` if only the file is
-    /// rewritten and the day's pages are kept.
+    /// The Raft log index of the last change to the day's data when the rewrite began. `None` if
+    /// only the day file is rewritten and the day's pages in the database are kept.
     changed_at: Option<u64>,
     /// The shard's durable log index when the rewrite of the day file began.
     sequence: u64,
@@ -43,14 +43,14 @@ pub(super) struct DayRewrite {
     /// A scan of the day's previous file, with the log index up to which that file already has
     /// deletions applied.
     previous: Option<(SeriesScan, u64)>,
-    /// The key of the next page to read.
+    /// The database key of the next page of samples to read.
     next_page: Option<Vec<u8>>,
-    /// The open pages of the current group of 64 slots. `slots` has the slots of that group that
-    /// are not written yet, descending.
+    /// The open pages of the current group of 64 adjacent series. `slots` identifies the series of
+    /// that group that are not written yet, in descending order.
     pages: Vec<(PageReader<Vec<u8>>, PageScratch)>,
     slots: Vec<SlotId>,
-    /// The tenant, label index and ordinal of each series in the day's page indexes, by source and
-    /// slot.
+    /// The tenant, label index and number within that index of each series in the label indexes of
+    /// the day's pages, keyed by the series' storage position.
     indexed: HashMap<SlotId, (u32, Arc<LoadedIndex>, u32)>,
     writer: DayWriter,
     space: Reservation,
@@ -71,7 +71,7 @@ impl Shard {
         if with_pages && has_samples_in_memory(head, day) {
             return Ok(None);
         }
-        let changed_at = with_pages.then(|| self.days.last_change_index(day));
+        let changed_at = with_pages.then(|| self.days.log_index_of_last_day_change(day));
         let sequence = self.durable.lock().0;
         let tombstones = head.tombstones.iter().filter(|t| t.index <= sequence).cloned().collect();
         let floors = Arc::clone(&head.series_floors);
@@ -81,15 +81,15 @@ impl Shard {
         let frees_space =
             !with_pages || tenants.iter().any(|tenant| day < day_of(floors.highest_retention_floor(tenant)));
         let space = if frees_space {
-            Some(self.compaction.space.reserve_on_demand())
+            Some(self.compaction.space.create_growable_disk_reservation())
         } else {
-            self.compaction.space.reserve_bytes(SPACE_FACTOR * self.day_bytes(day))?
+            self.compaction.space.reserve_disk_space(SPACE_FACTOR * self.disk_bytes_of_day(day))?
         };
         let Some(space) = space else { return Ok(None) };
 
         let mut indexed = HashMap::new();
         for tenant in (0..tenants.len() as u32).filter(|_| with_pages) {
-            let Some(index) = self.page_index(day, tenant)? else { continue };
+            let Some(index) = self.label_index_of_day_pages(day, tenant)? else { continue };
             for (ordinal, (source, slot, _)) in (0..).zip(&index.locations) {
                 indexed.insert((*source, *slot), (tenant, Arc::clone(&index), ordinal));
             }
@@ -107,7 +107,7 @@ impl Shard {
             floors,
             tenants,
             previous,
-            next_page: with_pages.then(|| keys::day_prefix(day, self.id)),
+            next_page: with_pages.then(|| keys::shard_day_key_prefix(day, self.id)),
             pages: Vec::new(),
             slots: Vec::new(),
             indexed,
@@ -119,14 +119,18 @@ impl Shard {
 }
 
 impl DayRewrite {
-    /// Does about `max_bytes` of work on the day file. Returns the unfinished rewrite, or `None` if
-    /// it has finished or was abandoned because the day changed.
-    pub(super) fn run_step(mut self, shard: &Shard, max_bytes: u64) -> Result<Option<Self>, StorageError> {
-        let mut cursor = shard.kv.scan_cursor(Family::Pages);
+    /// Continues writing the day file for about `max_bytes` bytes. Returns the unfinished rewrite,
+    /// or `None` if it has finished or was abandoned because the day's data changed.
+    pub(super) fn continue_day_file_rewrite(
+        mut self,
+        shard: &Shard,
+        max_bytes: u64,
+    ) -> Result<Option<Self>, StorageError> {
+        let mut cursor = shard.kv.open_uncached_cursor(Family::Pages);
         let mut work_bytes = 0;
         // Check for changes to the day only after creating the cursor, so that the cursor cannot
         // see a page written since the rewrite began.
-        if self.has_day_changed(shard) {
+        if self.has_day_data_changed(shard) {
             return Ok(None);
         }
         if let Some(key) = &self.next_page {
@@ -137,7 +141,7 @@ impl DayRewrite {
         let mut data = SeriesData::default();
         while work_bytes <= max_bytes {
             if self.slots.is_empty() {
-                self.open_next_slot_group(shard, &mut *cursor)?;
+                self.open_pages_of_next_series_group(shard, &mut *cursor)?;
             }
             parts.clear();
             let Some(series) = self.read_next_series(shard, &mut parts)? else {
@@ -149,7 +153,7 @@ impl DayRewrite {
                 };
             };
 
-            merge_series_parts(&parts, &mut data);
+            merge_samples_by_precedence(&parts, &mut data);
             let tenant = self.tenants.get(series.tenant as usize);
             if tenant.is_some_and(|tenant| {
                 self.day < day_of(self.floors.retention_floor_for_series(tenant, &series.labels))
@@ -157,7 +161,7 @@ impl DayRewrite {
                 self.expired_samples += data.timestamps.len() as u64;
             } else {
                 let bytes = self.writer.add_series(&series, &data)?;
-                self.space.grow_if_on_demand(SPACE_FACTOR * bytes)?;
+                self.space.grow_reservation_unless_fixed(SPACE_FACTOR * bytes)?;
                 work_bytes += bytes;
             }
             // Also counts each series and its samples as work, because constant and expired series
@@ -167,20 +171,27 @@ impl DayRewrite {
         Ok(Some(self))
     }
 
-    fn has_day_changed(&self, shard: &Shard) -> bool {
-        self.changed_at.is_some_and(|index| index != shard.days.last_change_index(self.day))
+    fn has_day_data_changed(&self, shard: &Shard) -> bool {
+        self.changed_at.is_some_and(|index| index != shard.days.log_index_of_last_day_change(self.day))
     }
 
-    /// Opens all pages of the next group of 64 slots, starting at the cursor.
-    fn open_next_slot_group(&mut self, shard: &Shard, cursor: &mut dyn Cursor) -> Result<(), StorageError> {
+    /// Opens all pages that hold samples of the next group of 64 adjacent series, starting at the
+    /// database cursor.
+    fn open_pages_of_next_series_group(
+        &mut self,
+        shard: &Shard,
+        cursor: &mut dyn Cursor,
+    ) -> Result<(), StorageError> {
         self.pages.clear();
         if self.next_page.take().is_none() {
             return Ok(());
         }
 
-        let prefix = keys::day_prefix(self.day, shard.id);
+        let prefix = keys::shard_day_key_prefix(self.day, shard.id);
         let mut group = None;
-        while let Some((bytes, value)) = cursor.current_entry().filter(|(key, _)| key.starts_with(&prefix)) {
+        while let Some((bytes, value)) =
+            cursor.current_key_and_value().filter(|(key, _)| key.starts_with(&prefix))
+        {
             let key = PageKey::decode(bytes)
                 .ok_or_else(|| shard.report_corruption("page key", format!("{bytes:02x?}")))?;
             if *group.get_or_insert((key.source, key.group)) != (key.source, key.group) {
@@ -188,19 +199,19 @@ impl DayRewrite {
                 break;
             }
             let page = PageReader::open(value.to_vec())
-                .map_err(|e| shard.report_corruption(&key.describe(), e.to_string()))?;
+                .map_err(|e| shard.report_corruption(&key.format_page_description(), e.to_string()))?;
             self.slots.extend(page.iter_series().map(|series| (key.source, series.slot)));
             self.pages.push((page, PageScratch::new()));
-            cursor.advance();
+            cursor.move_to_next_key();
         }
 
         self.slots.sort_unstable_by(|a, b| b.cmp(a));
         self.slots.dedup();
-        cursor.check_status()
+        cursor.check_iteration_error()
     }
 
-    /// Reads the next series from the previous file and the pages into `parts`, without its deleted
-    /// samples.
+    /// Reads the samples of the next series, except deleted ones, from the previous day file and
+    /// the day's pages. Appends one element to `parts` for each file or page.
     fn read_next_series(
         &mut self,
         shard: &Shard,
@@ -208,21 +219,21 @@ impl DayRewrite {
     ) -> Result<Option<SeriesIdentity>, StorageError> {
         let mut series = None;
         if let Some((scan, sequence)) = &mut self.previous
-            && let Some((source, slot, series_ref)) = scan.peek_location()?
+            && let Some((source, slot, series_ref)) = scan.peek_next_series_location()?
             && self.slots.last().is_none_or(|next| (source, slot) <= *next)
         {
             let mut part = SeriesData::default();
             series = scan.next(&mut part)?;
             remove_deleted_samples(&self.tombstones, series_ref, *sequence + 1, &mut part);
-            parts.push((Precedence::in_order(LogIndex(0)), part));
+            parts.push((Precedence::for_in_order_samples(LogIndex(0)), part));
         }
 
         let is_same =
             |next: &mut SlotId| series.as_ref().is_none_or(|s| (s.location.0, s.location.1) == *next);
         let Some((source, slot)) = self.slots.pop_if(is_same) else { return Ok(series) };
-        let series = series.map_or_else(|| self.identify_series(shard, (source, slot)), Ok)?;
+        let series = series.map_or_else(|| self.look_up_series_identity(shard, (source, slot)), Ok)?;
         for (page, scratch) in &mut self.pages {
-            let Some(position) = page.position_of_slot(slot) else { continue };
+            let Some(position) = page.series_position_of_slot(slot) else { continue };
             let mut part = SeriesData::default();
             page.read_series(position, TimeRange::ALL, scratch, &mut part).map_err(|e| {
                 shard.report_corruption(&format!("page of source {source}, slot {slot}"), e.to_string())
@@ -230,22 +241,26 @@ impl DayRewrite {
             remove_deleted_samples(
                 &self.tombstones,
                 series.location.2,
-                page.meta().last_sequence.0,
+                page.page_metadata().last_sequence.0,
                 &mut part,
             );
-            parts.push((page.meta().precedence(), part));
+            parts.push((page.page_metadata().duplicate_sample_precedence(), part));
         }
         Ok(Some(series))
     }
 
-    fn identify_series(&self, shard: &Shard, (source, slot): SlotId) -> Result<SeriesIdentity, StorageError> {
+    fn look_up_series_identity(
+        &self,
+        shard: &Shard,
+        (source, slot): SlotId,
+    ) -> Result<SeriesIdentity, StorageError> {
         if let Some((tenant, labels, series_ref)) = series_in_slot(&shard.state.read().head, source, slot) {
             return Ok(SeriesIdentity { tenant, labels, location: (source, slot, series_ref) });
         }
 
         let name = || format!("index of day {}", format_date(self.day));
-        // Labels can be missing after a salvage. The indexes of other days may still lead to these
-        // samples, so fail and keep the pages.
+        // A series' labels can be missing after a corrupt shard was salvaged. The label indexes of
+        // other days may still lead to its samples, so fail and keep the pages that hold them.
         let unknown =
             || StorageError::corrupt(name(), format!("slot {slot} of source {source} has no labels"));
         let (tenant, loaded, ordinal) = self.indexed.get(&(source, slot)).ok_or_else(unknown)?;
@@ -257,7 +272,7 @@ impl DayRewrite {
 
     fn commit_day_file(self, shard: &Shard) -> Result<(), StorageError> {
         let Self { day, changed_at, sequence, writer, expired_samples, .. } = self;
-        let record = writer.finish_file()?.map(|id| FileRecord { id, sequence });
+        let record = writer.finish_day_file()?.map(|id| FileRecord { id, sequence });
         let key = day_file_key(day, shard.id);
         let mut batch = Batch::default();
         match record {
@@ -265,7 +280,7 @@ impl DayRewrite {
             None => batch.delete(Family::Index, key.clone()),
         }
         shard.kv.write(batch)?;
-        shard.days.set_file(day, record.map(|record| DayFile::new(&shard.files, day, record)));
+        shard.days.set_day_file(day, record.map(|record| DayFile::new(&shard.files, day, record)));
 
         shard.metrics.day_files_written.inc();
         shard.metrics.expired_samples.inc_by(expired_samples);
@@ -274,7 +289,7 @@ impl DayRewrite {
 
         // Block flushes, so that only the pages that went into the file are deleted.
         let _no_flush = shard.flush_lock.lock();
-        let is_unchanged = || changed_at == Some(shard.days.last_change_index(day));
+        let is_unchanged = || changed_at == Some(shard.days.log_index_of_last_day_change(day));
         if !is_unchanged() {
             return Ok(());
         }
@@ -286,18 +301,19 @@ impl DayRewrite {
         shard.compaction.record_deleted_range(from..until, bytes);
 
         {
-            // Holding the state lock keeps log entries from adding rows to the day between the
-            // check and the sealing.
+            // Holding the state lock keeps Raft log entries from adding samples to the day between
+            // checking that it is unchanged and marking it as sealed.
             let state = shard.state.read();
             shard.days.record_pages_deleted(day, is_unchanged());
-            state.spans.clear_day_spans(day);
+            state.spans.clear_day_time_spans(day);
         }
-        shard.invalidate_page_indexes(|indexed_day| indexed_day == day);
+        shard.invalidate_page_label_indexes(|indexed_day| indexed_day == day);
         Ok(())
     }
 }
 
-/// Removes from `part` the samples deleted by tombstones with a log index of at least `min_index`.
+/// Removes from the series data `part` the samples deleted by tombstones with a log index of at
+/// least `min_index`.
 fn remove_deleted_samples(tombstones: &[Tombstone], series_ref: u64, min_index: u64, part: &mut SeriesData) {
     for tombstone in
         tombstones.iter().filter(|t| t.index >= min_index && t.refs.binary_search(&series_ref).is_ok())

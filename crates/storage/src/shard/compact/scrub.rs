@@ -11,11 +11,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::StorageError;
 use crate::codec::decode_checksummed_record;
-use crate::entry::put_histogram;
+use crate::entry::encode_histogram;
 use crate::head::{DAY_MS, Head, day_of};
 use crate::kv::{Family, prefix_end};
 use crate::retention::SeriesFloors;
-use crate::salvage::{check_index_record, check_page, describe_record};
+use crate::salvage::{describe_database_record, verify_label_index_record, verify_page_decodes};
 use crate::shard::read::selection::{day_range, ranges_overlap};
 use crate::shard::{Shard, keys, persist};
 
@@ -39,9 +39,9 @@ pub enum CheckedUpTo {
 pub struct Digest {
     /// The hash of the day's samples, which is equal on replicas that have the same samples.
     pub hash: u64,
-    /// The log index since which the day is unchanged.
+    /// The Raft log index since which the samples of the day are unchanged.
     pub from: LogIndex,
-    /// The last log index at which the day is known to be unchanged.
+    /// The last Raft log index at which the samples of the day are known to be unchanged.
     pub until: LogIndex,
 }
 
@@ -55,10 +55,10 @@ pub struct DigestBuilder {
 }
 
 impl Shard {
-    /// Records which days the entry at `index` changed: `days`, which received samples, and those
-    /// affected by a new tombstone or retention floor. The tuple holds the tombstone count and the
-    /// floors from before the entry.
-    pub(in crate::shard) fn record_changed_days(
+    /// Records the days whose samples the log entry at `index` changed: `days`, which received
+    /// samples, and those affected by a new tombstone or retention floor (oldest kept timestamp).
+    /// The tuple holds the tombstone count and the floors from before the entry.
+    pub(in crate::shard) fn record_days_changed_by_log_entry(
         &self,
         head: &Head,
         days: &BTreeSet<i64>,
@@ -66,23 +66,25 @@ impl Shard {
         index: u64,
     ) {
         if !days.is_empty() {
-            self.days.record_change(days, index);
+            self.days.record_days_changed_at_log_index(days, index);
         }
         if let Some(tombstone) = head.tombstones.get(tombstone_count) {
-            self.days.record_visibility_change(index, |day| ranges_overlap(tombstone.range, day_range(day)));
+            self.days.record_sample_visibility_change(index, |day| {
+                ranges_overlap(tombstone.range, day_range(day))
+            });
         } else if !Arc::ptr_eq(&head.series_floors, &series_floors) {
-            self.days.record_visibility_change(index, |day| {
-                series_floors.expiry_differs_on_day(&head.series_floors, day)
+            self.days.record_sample_visibility_change(index, |day| {
+                series_floors.expired_series_may_differ_on_day(&head.series_floors, day)
             });
         } else if head.floor != floor {
             let between = day_of(head.floor.min(floor))..=day_of(head.floor.max(floor));
-            self.days.record_visibility_change(index, |day| between.contains(&day));
+            self.days.record_sample_visibility_change(index, |day| between.contains(&day));
         }
     }
 
     /// Returns a description of the first corruption found in this shard, if any.
-    pub fn first_corruption(&self) -> Option<String> {
-        self.first_record_corruption()
+    pub fn first_corruption_message(&self) -> Option<String> {
+        self.first_corruption_outside_day_files()
             .or_else(|| self.corrupt_day_files().into_iter().next().map(|file| file.reason))
     }
 
@@ -96,7 +98,7 @@ impl Shard {
         max_bytes: u64,
     ) -> Result<(u64, Option<CheckedUpTo>), StorageError> {
         let (families, prefix): (&[Family], _) = match day {
-            Some(day) => (&[Family::Pages, Family::Index], keys::day_prefix(day, self.id)),
+            Some(day) => (&[Family::Pages, Family::Index], keys::shard_day_key_prefix(day, self.id)),
             None => (&[Family::State], self.id.0.to_be_bytes().to_vec()),
         };
 
@@ -113,7 +115,7 @@ impl Shard {
             Some(CheckedUpTo::Record(family, key)) => (family, key),
             Some(CheckedUpTo::File(offset)) => {
                 let Some(file) = file else { return Ok((0, None)) };
-                let bytes = file.read_verified(offset, max_bytes)?.len() as u64;
+                let bytes = file.read_checksum_verified_bytes(offset, max_bytes)?.len() as u64;
                 return Ok((
                     bytes,
                     (offset + bytes < file.record.id.size).then_some(CheckedUpTo::File(offset + bytes)),
@@ -123,44 +125,44 @@ impl Shard {
 
         let mut bytes = 0;
         for (family_index, family) in families.iter().enumerate().skip(first_family) {
-            let mut cursor = self.kv.scan_cursor(*family);
+            let mut cursor = self.kv.open_uncached_cursor(*family);
             cursor.seek(&key);
             while let Some((record_key, value)) =
-                cursor.current_entry().filter(|(record_key, _)| record_key.starts_with(&prefix))
+                cursor.current_key_and_value().filter(|(record_key, _)| record_key.starts_with(&prefix))
             {
                 if bytes >= max_bytes {
                     return Ok((bytes, Some(CheckedUpTo::Record(family_index, record_key.to_vec()))));
                 }
                 bytes += (record_key.len() + value.len()) as u64;
                 let checked = match family {
-                    Family::Pages => check_page(value),
-                    Family::Index => check_index_record(record_key, value),
+                    Family::Pages => verify_page_decodes(value),
+                    Family::Index => verify_label_index_record(record_key, value),
                     _ => decode_checksummed_record(persist::STATE_VERSION, value)
                         .map(|_| ())
                         .map_err(|e| e.to_string()),
                 };
                 checked.map_err(|reason| {
-                    self.report_corruption(&describe_record(*family, record_key), reason)
+                    self.report_corruption(&describe_database_record(*family, record_key), reason)
                 })?;
-                cursor.advance();
+                cursor.move_to_next_key();
             }
-            cursor.check_status()?;
+            cursor.check_iteration_error()?;
             key.clone_from(&prefix);
         }
 
         Ok((bytes, file.map(|file| file.evict_from_os_cache().map(|()| CheckedUpTo::File(0))).transpose()?))
     }
 
-    /// Returns whether a day ended at least `late_window_ms` ago by the shard's clock, so that few
-    /// further samples are expected for it.
+    /// Returns whether a day ended at least `late_window_ms` before the newest leader time in the
+    /// applied log entries, so that few further samples are expected for it.
     pub fn is_day_over(&self, day: i64) -> bool {
         let end = day.saturating_add(1).saturating_mul(DAY_MS);
         self.state.read().head.clock >= end.saturating_add(self.config.late_window_ms)
     }
 
     /// Starts computing the digest of a day.
-    pub fn begin_digest(self: &Arc<Self>, day: i64) -> Result<DigestBuilder, Failure> {
-        let from = self.days.last_change_index(day);
+    pub fn begin_day_digest(self: &Arc<Self>, day: i64) -> Result<DigestBuilder, Failure> {
+        let from = self.days.log_index_of_last_day_change(day);
         let tenants = self.state.read().head.tenants.clone();
         let mut remaining_metrics = Vec::new();
         for tenant in tenants {
@@ -174,7 +176,7 @@ impl Shard {
 
     /// Adds further metrics to the digest until about `max_samples` are read. Returns the number of
     /// samples read, or 0 when no metric is left.
-    pub fn advance_digest(
+    pub fn hash_next_metrics_into_digest(
         self: &Arc<Self>,
         builder: &mut DigestBuilder,
         max_samples: u64,
@@ -212,8 +214,8 @@ impl Shard {
 
     /// Returns the digest of a fully read day, or `None` if the day has changed since the digest
     /// was started.
-    pub fn finish_digest(&self, builder: &DigestBuilder) -> Option<Digest> {
-        self.revalidate_digest(
+    pub fn finish_day_digest(&self, builder: &DigestBuilder) -> Option<Digest> {
+        self.revalidate_day_digest(
             builder.day,
             Digest { hash: builder.hash, from: LogIndex(builder.from), until: LogIndex(builder.from) },
         )
@@ -221,11 +223,11 @@ impl Shard {
 
     /// Extends the validity of `digest` to the current log index. Returns `None` if the day has
     /// changed since.
-    pub fn revalidate_digest(&self, day: i64, digest: Digest) -> Option<Digest> {
+    pub fn revalidate_day_digest(&self, day: i64, digest: Digest) -> Option<Digest> {
         // Holding the state lock keeps log entries from being applied between reading the day's
         // last change and the current index.
         let state = self.state.read();
-        let is_unchanged = self.days.last_change_index(day) == digest.from.0;
+        let is_unchanged = self.days.log_index_of_last_day_change(day) == digest.from.0;
         is_unchanged.then_some(Digest { until: LogIndex(state.mark.index), ..digest })
     }
 
@@ -261,7 +263,7 @@ fn encode_series_for_digest(data: &SeriesData, out: &mut Vec<u8>) {
                 // digest.
                 let is_gauge = histogram.reset_hint == ResetHint::Gauge;
                 let reset_hint = if is_gauge { ResetHint::Gauge } else { ResetHint::Unknown };
-                put_histogram(None, &Histogram { reset_hint, ..Histogram::clone(histogram) }, out);
+                encode_histogram(None, &Histogram { reset_hint, ..Histogram::clone(histogram) }, out);
             }
         }
         let start = data.starts.get(row as usize).copied().unwrap_or(0);
@@ -272,12 +274,12 @@ fn encode_series_for_digest(data: &SeriesData, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::tests::{Node, SERIES, START, build_batch};
+    use crate::shard::tests::{Node, SERIES, START, build_shard_write_batch};
 
-    fn compute_digest(shard: &Arc<Shard>, day: i64) -> Option<Digest> {
-        let mut builder = shard.begin_digest(day).unwrap();
-        while shard.advance_digest(&mut builder, 1000).unwrap() > 0 {}
-        shard.finish_digest(&builder)
+    fn compute_day_digest(shard: &Arc<Shard>, day: i64) -> Option<Digest> {
+        let mut builder = shard.begin_day_digest(day).unwrap();
+        while shard.hash_next_metrics_into_digest(&mut builder, 1000).unwrap() > 0 {}
+        shard.finish_day_digest(&builder)
     }
 
     fn node_with_samples(flush_every: i64) -> Node {
@@ -286,7 +288,7 @@ mod tests {
             let timestamp = START + step * 1_000_000;
             let samples: Vec<_> =
                 (0..SERIES).map(|i| (i, vec![(timestamp, (step * 31 + i as i64) as u64)])).collect();
-            node.write_batch(build_batch(&samples, None));
+            node.write_batch(build_shard_write_batch(&samples, None));
             if step % flush_every == 0 {
                 node.shard.flush().unwrap();
                 node.shard.run_maintenance_step(u64::MAX).unwrap();
@@ -312,22 +314,22 @@ mod tests {
         let a = node_with_samples(7);
         let mut b = node_with_samples(40);
         let day = day_of(START) + 1;
-        let digest_a = compute_digest(&a.shard, day).unwrap();
-        let digest_b = compute_digest(&b.shard, day).unwrap();
+        let digest_a = compute_day_digest(&a.shard, day).unwrap();
+        let digest_b = compute_day_digest(&b.shard, day).unwrap();
         assert_eq!(digest_a.hash, digest_b.hash);
-        assert_ne!(Some(digest_a.hash), compute_digest(&a.shard, day + 1).map(|digest| digest.hash));
+        assert_ne!(Some(digest_a.hash), compute_day_digest(&a.shard, day + 1).map(|digest| digest.hash));
 
         // Samples of another day keep the digest valid; new samples of the same day invalidate it.
-        let batch_at = |timestamp| build_batch(&[(0, vec![(timestamp, 7)])], None);
+        let batch_at = |timestamp| build_shard_write_batch(&[(0, vec![(timestamp, 7)])], None);
         b.write_batch(batch_at(START + 5 * DAY_MS));
         assert!(
             b.shard
-                .revalidate_digest(day, digest_b)
+                .revalidate_day_digest(day, digest_b)
                 .is_some_and(|revalidated| revalidated.until > digest_b.until)
         );
         b.write_batch(batch_at(START + 100_000));
-        assert_eq!(b.shard.revalidate_digest(day, digest_b), None);
-        assert_ne!(compute_digest(&b.shard, day).unwrap().hash, digest_a.hash);
+        assert_eq!(b.shard.revalidate_day_digest(day, digest_b), None);
+        assert_ne!(compute_day_digest(&b.shard, day).unwrap().hash, digest_a.hash);
     }
 
     #[test]
@@ -336,12 +338,12 @@ mod tests {
         let day = day_of(START) + 1;
         assert!(verify_all_checksums(&node.shard, Some(day)).unwrap() > 1000);
         assert!(verify_all_checksums(&node.shard, None).unwrap() > 1000);
-        assert_eq!(node.shard.first_corruption(), None);
+        assert_eq!(node.shard.first_corruption_message(), None);
 
         let key = node.kv.list_keys(Family::Pages).into_iter().find(|key| keys::day_of_key(key) == Some(day));
         node.kv.corrupt_value(Family::Pages, &key.unwrap(), |value| *value.last_mut().unwrap() ^= 1);
         let error = verify_all_checksums(&node.shard, Some(day)).unwrap_err().to_string();
         assert!(error.contains(&format!("page of day {day}")), "{error}");
-        assert_eq!(node.shard.first_corruption(), Some(error));
+        assert_eq!(node.shard.first_corruption_message(), Some(error));
     }
 }

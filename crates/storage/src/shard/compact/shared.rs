@@ -33,7 +33,11 @@ impl SharedCompaction {
     /// Reclaims the disk space of deleted pages once they amount to `min_bytes`. Reclaiming it for
     /// each small day would repeatedly rewrite the database files that the day shares with other
     /// days.
-    pub(crate) fn reclaim_space(&self, kv: &dyn Kv, min_bytes: u64) -> Result<(), StorageError> {
+    pub(crate) fn reclaim_space_of_deleted_pages(
+        &self,
+        kv: &dyn Kv,
+        min_bytes: u64,
+    ) -> Result<(), StorageError> {
         let _guard = self.reclaiming.lock();
         let Some((keys, bytes)) = self.deleted.lock().take_if(|(_, bytes)| *bytes >= min_bytes) else {
             return Ok(());

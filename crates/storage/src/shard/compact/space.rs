@@ -37,29 +37,33 @@ pub(super) struct Reservation {
 }
 
 impl DiskSpace {
-    /// Reserves `bytes` of the space above `--storage.min-free`. Returns `None` while other
-    /// rewrites hold the space.
-    pub(super) fn reserve_bytes(self: &Arc<Self>, bytes: u64) -> Result<Option<Reservation>, StorageError> {
+    /// Reserves `bytes` of the disk space above `--storage.min-free`. Returns `None` while the
+    /// space is reserved for writing other day files.
+    pub(super) fn reserve_disk_space(
+        self: &Arc<Self>,
+        bytes: u64,
+    ) -> Result<Option<Reservation>, StorageError> {
         let available = self.available.load(Ordering::Relaxed);
         if bytes > available {
             return Err(no_space_error(format!(
                 "about {bytes} bytes are needed, and {available} are available above --storage.min-free"
             )));
         }
-        Ok(self.try_add_reserved(bytes, available).then(|| Reservation {
+        Ok(self.try_add_reserved_bytes(bytes, available).then(|| Reservation {
             space: Arc::clone(self),
             bytes,
             is_on_demand: false,
         }))
     }
 
-    /// Returns a reservation that grows as it is used, for a rewrite that removes samples. Such a
-    /// rewrite needs space only for the remaining samples, and may go below `--storage.min-free`.
-    pub(super) fn reserve_on_demand(self: &Arc<Self>) -> Reservation {
+    /// Returns a disk space reservation that grows as it is used, for rewriting a day file to
+    /// remove samples. Such a rewrite needs space only for the remaining samples, and may go below
+    /// `--storage.min-free`.
+    pub(super) fn create_growable_disk_reservation(self: &Arc<Self>) -> Reservation {
         Reservation { space: Arc::clone(self), bytes: 0, is_on_demand: true }
     }
 
-    fn try_add_reserved(&self, bytes: u64, limit: u64) -> bool {
+    fn try_add_reserved_bytes(&self, bytes: u64, limit: u64) -> bool {
         let add = |reserved: u64| reserved.checked_add(bytes).filter(|sum| *sum <= limit);
         self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
@@ -68,12 +72,12 @@ impl DiskSpace {
 impl Reservation {
     /// Grows an on-demand reservation by `bytes` that are about to be written. Fails if the disk
     /// lacks the space. A fixed reservation is unchanged.
-    pub(super) fn grow_if_on_demand(&mut self, bytes: u64) -> Result<(), StorageError> {
+    pub(super) fn grow_reservation_unless_fixed(&mut self, bytes: u64) -> Result<(), StorageError> {
         if !self.is_on_demand {
             return Ok(());
         }
         let free = self.space.free.load(Ordering::Relaxed);
-        if !self.space.try_add_reserved(bytes, free) {
+        if !self.space.try_add_reserved_bytes(bytes, free) {
             self.space.is_exhausted.store(true, Ordering::Relaxed);
             return Err(no_space_error(format!(
                 "the remaining samples need more than the {free} free bytes"
@@ -99,14 +103,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_rewrite_may_reserve_all_space_while_others_wait() {
+    fn one_day_file_rewrite_may_reserve_all_disk_space_while_others_wait() {
         let space = Arc::new(DiskSpace { available: 100.into(), ..DiskSpace::default() });
-        assert!(space.reserve_bytes(101).is_err());
+        assert!(space.reserve_disk_space(101).is_err());
 
-        let first = space.reserve_bytes(100).unwrap();
-        assert!(first.is_some() && space.reserve_bytes(1).unwrap().is_none());
+        let first = space.reserve_disk_space(100).unwrap();
+        assert!(first.is_some() && space.reserve_disk_space(1).unwrap().is_none());
 
         drop(first);
-        assert!(space.reserve_bytes(1).unwrap().is_some());
+        assert!(space.reserve_disk_space(1).unwrap().is_some());
     }
 }

@@ -3,7 +3,7 @@
 //! and queries also use the head.
 //!
 //! This is not part of the replicated state: which series a replica still has in memory does not
-//! affect how entries are applied, because each slot keeps its newest sample.
+//! affect how log entries are applied, because the newest sample of each series is kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,15 +19,15 @@ use crate::head::day_of;
 use crate::head::source::{NO_SERIES, Source};
 use crate::head::sources::Sources;
 use crate::index::SeriesIndex;
-use crate::kv::{Batch, Family, scan_prefix};
+use crate::kv::{Batch, Family, for_each_key_with_prefix};
 use crate::page::{MAX_SERIES, PageReader};
 use crate::shard::days::{PART_REVIVED, PART_SEALED, SEAL_TENANT};
 use crate::shard::{PageKey, SERIES_PER_LOCK, Shard, State, keys};
 
 /// The maximum number of series removed from memory in one step.
 const MAX_UNLOADS_PER_STEP: usize = 10_000;
-/// The number of evicted series waiting to leave memory at which a day that is not sealed yet gets
-/// an index early.
+/// The minimum number of evicted series that must be waiting to leave memory before a day that has
+/// no day file yet gets a label index early.
 const MIN_SERIES_FOR_EARLY_INDEX: usize = 1000;
 /// How long the removal of evicted series waits for queries to release the selection lock.
 const SELECTION_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
@@ -50,7 +50,7 @@ impl Shard {
         let (ready, waiting): (Vec<IdleSeries>, Vec<IdleSeries>) =
             idle.into_iter().partition(|s| s.day < oldest_live);
         if !ready.is_empty() {
-            return self.unload_series(&ready);
+            return self.remove_idle_series_from_memory(&ready);
         }
 
         let is_worth_indexing = waiting.len() >= MIN_SERIES_FOR_EARLY_INDEX
@@ -59,23 +59,23 @@ impl Shard {
             return Ok(false);
         }
 
-        self.index_live_days_early(&waiting)?;
+        self.index_evicted_series_in_unsealed_days(&waiting)?;
         for part in waiting.chunks(MAX_UNLOADS_PER_STEP) {
-            self.unload_series(part)?;
+            self.remove_idle_series_from_memory(part)?;
         }
         Ok(false)
     }
 
-    /// Removes the retired sources that have no data left in memory.
-    pub(super) fn remove_retired_sources(&self) -> Result<(), StorageError> {
-        // If a source is unchanged since the last flush, its retirement is durable, so no replayed
-        // entry refers to it.
+    /// Removes from the head the retired sources (one per target) that have no data left in memory.
+    pub(super) fn remove_retired_targets_from_head(&self) -> Result<(), StorageError> {
+        // If a target's source is unchanged since the last flush, its retirement is durable, so no
+        // replayed log entry refers to it.
         let removable = |sources: &Sources| -> Vec<u32> {
             sources
                 .retired
                 .iter()
                 .copied()
-                .filter(|id| !sources[*id].changed && sources[*id].has_no_series())
+                .filter(|id| !sources[*id].changed && sources[*id].has_no_series_in_memory())
                 .collect()
         };
         if removable(&self.state.read().head.sources).is_empty() {
@@ -88,7 +88,10 @@ impl Shard {
         let ids = removable(&state.head.sources);
         for id in &ids {
             state.head.sources.remove(*id);
-            batch.delete(Family::State, keys::state_key_u32(self.id, keys::StateKind::Source, *id));
+            batch.delete(
+                Family::State,
+                keys::shard_state_key_with_u32_id(self.id, keys::StateKind::Source, *id),
+            );
         }
         drop(state);
 
@@ -105,7 +108,7 @@ impl Shard {
             return idle;
         }
 
-        let unfinalized = unfinalized_evictions(&state);
+        let unfinalized = series_with_unfinalized_eviction(&state);
         for (id, source) in head.sources.iter_with_ids().filter(|(_, source)| source.n_evicted > 0) {
             let Some(oldest) = oldest_unflushed_timestamp(source) else { continue };
             for (slot, slot_state) in (0u32..).zip(&source.slots) {
@@ -128,14 +131,14 @@ impl Shard {
 
     /// Removes up to [`MAX_UNLOADS_PER_STEP`] of the `idle` series from memory. Returns whether
     /// some may remain.
-    fn unload_series(&self, idle: &[IdleSeries]) -> Result<bool, StorageError> {
+    fn remove_idle_series_from_memory(&self, idle: &[IdleSeries]) -> Result<bool, StorageError> {
         let mut batch = Batch::default();
         let _no_flush = self.flush_lock.lock();
         let Some(_no_selects) = self.selection_lock.try_write_for(SELECTION_LOCK_TIMEOUT) else {
             return Ok(true);
         };
         let mut guard = self.state.write();
-        let unfinalized = unfinalized_evictions(&guard);
+        let unfinalized = series_with_unfinalized_eviction(&guard);
         let head = &mut guard.head;
 
         let mut removed_by_tenant: HashMap<u32, RoaringBitmap> = HashMap::new();
@@ -144,8 +147,8 @@ impl Shard {
             let source = &mut head.sources[idle.source];
             let oldest = *oldest.entry(idle.source).or_insert_with(|| oldest_unflushed_timestamp(source));
             let slot = &mut source.slots[idle.slot as usize];
-            // The slot is checked again, because a write that was planned before the eviction may
-            // have been applied since the idle series were listed.
+            // Check again that the series is idle, because a write that was planned before its
+            // eviction may have been applied since the idle series were listed.
             let is_unchanged = slot.series == idle.sid
                 && day_of(slot.last_timestamp) == idle.day
                 && !unfinalized.contains(idle.sid);
@@ -155,7 +158,11 @@ impl Shard {
 
             slot.series = NO_SERIES;
             source.slots_with_newest_deleted.remove(&idle.slot);
-            let key = keys::state_key_u64(self.id, keys::StateKind::Series, head.series.series_ref(idle.sid));
+            let key = keys::shard_state_key_with_u64_id(
+                self.id,
+                keys::StateKind::Series,
+                head.series.series_ref(idle.sid),
+            );
             batch.delete(Family::State, key);
             removed_by_tenant.entry(head.series.tenant_number(idle.sid)).or_default().insert(idle.sid);
             head.series.remove(idle.sid);
@@ -170,12 +177,12 @@ impl Shard {
         Ok(idle.len() > MAX_UNLOADS_PER_STEP)
     }
 
-    /// Adds the evicted series in `waiting` to the indexes of the unsealed days on which they have
-    /// pages, so that they can leave memory.
-    fn index_live_days_early(&self, waiting: &[IdleSeries]) -> Result<(), StorageError> {
+    /// Adds the evicted series in `waiting` to the label index of each day that has no day file yet
+    /// and on which they have stored samples, so that they can leave memory.
+    fn index_evicted_series_in_unsealed_days(&self, waiting: &[IdleSeries]) -> Result<(), StorageError> {
         let newest = waiting.iter().map(|series| series.day).max().unwrap_or(i64::MIN);
         for day in self.days.unsealed_days().into_iter().filter(|day| *day <= newest) {
-            let on_pages = self.series_with_pages(day, waiting)?;
+            let on_pages = self.series_with_stored_samples_on_day(day, waiting)?;
             if on_pages.is_empty() {
                 continue;
             }
@@ -208,13 +215,13 @@ impl Shard {
             for (part, text) in [(PART_SEALED, &b"sealed"[..]), (PART_REVIVED, b"revived")] {
                 batch.put(
                     Family::Index,
-                    keys::index_key(day, self.id, SEAL_TENANT, part),
+                    keys::day_index_key(day, self.id, SEAL_TENANT, part),
                     encode_checksummed_record(1, text),
                 );
             }
 
             self.kv.write(batch)?;
-            self.invalidate_page_indexes(|indexed_day| indexed_day == day);
+            self.invalidate_page_label_indexes(|indexed_day| indexed_day == day);
             self.days.stored.write().entry(day).or_default().has_page_index = true;
         }
         Ok(())
@@ -229,15 +236,20 @@ impl Shard {
 
         let mut slots_on_pages: HashSet<(u32, u32)> = HashSet::new();
         let mut has_corrupt_page = false;
-        scan_prefix(&*self.kv, Family::Pages, &keys::day_prefix(day, self.id), |key, value| {
-            match (PageKey::decode(key), PageReader::open(value)) {
-                (Some(key), Ok(page)) => {
-                    slots_on_pages.extend(page.iter_series().map(|series| (key.source, series.slot)))
+        for_each_key_with_prefix(
+            &*self.kv,
+            Family::Pages,
+            &keys::shard_day_key_prefix(day, self.id),
+            |key, value| {
+                match (PageKey::decode(key), PageReader::open(value)) {
+                    (Some(key), Ok(page)) => {
+                        slots_on_pages.extend(page.iter_series().map(|series| (key.source, series.slot)))
+                    }
+                    _ => has_corrupt_page = true,
                 }
-                _ => has_corrupt_page = true,
-            }
-            Ok(())
-        })?;
+                Ok(())
+            },
+        )?;
         if has_corrupt_page {
             // The corrupt page's series must stay in the index, so that queries for them report the
             // corruption.
@@ -261,22 +273,26 @@ impl Shard {
         }
 
         self.kv.write(batch)?;
-        self.invalidate_page_indexes(|indexed_day| indexed_day == day);
+        self.invalidate_page_label_indexes(|indexed_day| indexed_day == day);
         Ok(())
     }
 
-    /// Returns those of `series` that have samples on a page of `day`. `series` must be sorted by
-    /// source and slot.
-    fn series_with_pages(&self, day: i64, series: &[IdleSeries]) -> Result<Vec<IdleSeries>, StorageError> {
+    /// Returns those of `series` that have samples on a storage page of `day`. `series` must be
+    /// sorted by their `source` and `slot` fields.
+    fn series_with_stored_samples_on_day(
+        &self,
+        day: i64,
+        series: &[IdleSeries],
+    ) -> Result<Vec<IdleSeries>, StorageError> {
         let group_of = |series: &IdleSeries| (series.source, series.slot / MAX_SERIES as u32);
         let mut found = Vec::new();
         for group_series in series.chunk_by(|a, b| group_of(a) == group_of(b)) {
             let (source, group) = group_of(&group_series[0]);
             let mut slots: BTreeSet<u32> = BTreeSet::new();
-            scan_prefix(
+            for_each_key_with_prefix(
                 &*self.kv,
                 Family::Pages,
-                &keys::group_prefix(day, self.id, source, group),
+                &keys::slot_group_page_key_prefix(day, self.id, source, group),
                 |_, value| {
                     match PageReader::open(value) {
                         Ok(page) => slots.extend(page.iter_series().map(|series| series.slot)),
@@ -300,7 +316,7 @@ impl Shard {
         tenant: u32,
         mut visit: impl FnMut(Labels, (u32, u32, u64)),
     ) -> Result<(), StorageError> {
-        let Some(loaded) = self.page_index(day, tenant)? else { return Ok(()) };
+        let Some(loaded) = self.label_index_of_day_pages(day, tenant)? else { return Ok(()) };
         let ordinals = loaded.index.all_series().into_owned();
         let visited = loaded.index.visit_labels(&ordinals, &mut |ordinal, labels| {
             if let Some(location) = loaded.locations.get(ordinal as usize).copied() {
@@ -312,8 +328,9 @@ impl Shard {
     }
 }
 
-/// Returns the oldest timestamp of a source that may not be on a stored page yet. Returns `None` if
-/// out-of-order samples or closed tiles make it unknown.
+/// Returns the oldest timestamp of a target's samples that may not be flushed to disk yet. Returns
+/// `None` if out-of-order samples or closed tiles (samples waiting to be sealed into chunks) make
+/// it unknown.
 fn oldest_unflushed_timestamp(source: &Source) -> Option<i64> {
     if source.out_of_order.is_some() || !source.closed.is_empty() {
         return None;
@@ -323,10 +340,10 @@ fn oldest_unflushed_timestamp(source: &Source) -> Option<i64> {
     Some(source.sealed.iter().map(|page| page.min_time).fold(oldest_in_tile, i64::min))
 }
 
-/// Returns the series whose eviction is not flushed yet, or was flushed before a log entry
-/// finalized it. Replayed entries, and entries planned before the eviction, may still refer to
-/// them.
-fn unfinalized_evictions(state: &State) -> RoaringBitmap {
+/// Returns the series whose eviction from the head is not flushed yet, or was flushed before a log
+/// entry finalized it. Replayed log entries, and those built before the eviction, may still refer
+/// to these series.
+fn series_with_unfinalized_eviction(state: &State) -> RoaringBitmap {
     let series = &state.head.series;
     let changed = state.head.changes.series.iter().copied().filter(|sid| series.is_evicted(*sid));
     changed.chain(state.unfinalized_evictions.iter().copied()).collect()

@@ -18,9 +18,9 @@ enum Activity {
 }
 
 impl Head {
-    /// Classifies the series in a source's slot as active, ended or idle. It is idle if it was last
-    /// written at or before `since` (ms).
-    fn series_activity(&self, (source_id, slot): (u32, u32), since: i64) -> Activity {
+    /// Classifies the series at a storage position in the head as active, ended (by a staleness
+    /// marker) or idle. It is idle if it was last written at or before `since` (ms).
+    fn classify_series_activity(&self, (source_id, slot): (u32, u32), since: i64) -> Activity {
         let source = &self.sources[source_id];
         if self.last_write_time(source_id, slot as usize) <= since
             || source.slots_with_newest_deleted.contains(&slot)
@@ -34,23 +34,24 @@ impl Head {
     }
 }
 
-/// The ref and the index id of each series.
+/// A list of series, each as its series ref and its id in the label index.
 type SeriesList = Vec<(u64, u32)>;
 
-/// The series of one source, grouped by whether they are still active.
+/// The series of one source (one tenant, job and instance), grouped by whether they are still
+/// active.
 #[derive(Default)]
 struct SourceSeries {
     key: u128,
-    /// The ref and index id of each active series, and whether its newest value is 0.
+    /// The series ref and label index id of each active series, and whether its newest value is 0.
     active: Vec<(u64, u32, bool)>,
-    /// The series that were ended by the source's latest staleness markers.
+    /// The series that were ended by their target's most recent staleness markers.
     ended_last: SeriesList,
     ended_at: i64,
     inactive: Vec<u64>,
 }
 
 impl SourceSeries {
-    fn classify_by_activity(head: &Head, source_id: u32, since: i64, next_ref: u64) -> Self {
+    fn group_series_by_activity(head: &Head, source_id: u32, since: i64, next_ref: u64) -> Self {
         let Some(source) = head.sources.get(source_id) else { return Self::default() };
         let mut series = Self { key: source.key, ..Self::default() };
         let mut ended_at = i64::MIN;
@@ -60,7 +61,7 @@ impl SourceSeries {
                 continue;
             }
             let reference = head.series.series_ref(slot.series);
-            match head.series_activity((source_id, slot_index), since) {
+            match head.classify_series_activity((source_id, slot_index), since) {
                 _ if reference >= next_ref => {}
                 Activity::Active => series.active.push((reference, slot.series, slot.bits == 0)),
                 Activity::Ended if slot.last_timestamp >= ended_at => {
@@ -78,13 +79,14 @@ impl SourceSeries {
 }
 
 impl Shard {
-    /// Returns the tenants that ever had a series.
+    /// Returns the tenants that ever had a series in this shard.
     pub fn tenants(&self) -> Vec<TenantId> {
         self.state.read().head.tenants.clone()
     }
 
-    /// Returns the ref of each of `series`, or `None` for a series that does not exist yet.
-    pub fn lookup_refs(&self, tenant: &TenantId, series: &[&Labels]) -> Vec<Option<u64>> {
+    /// Returns the series ref of each label set in `series`, or `None` for a series that does not
+    /// exist yet.
+    pub fn lookup_series_refs(&self, tenant: &TenantId, series: &[&Labels]) -> Vec<Option<u64>> {
         let mut refs = Vec::with_capacity(series.len());
         for chunk in series.chunks(SERIES_PER_LOCK) {
             let head = &self.state.read().head;
@@ -107,8 +109,8 @@ impl Shard {
                     .series
                     .find_active_by_ref(*reference)
                     .filter(|sid| Some(head.series.tenant_number(*sid)) == tenant)?;
-                let (source, slot) = head.series.source_and_slot(sid);
-                let is_inactive = head.series_activity((source, slot), since) != Activity::Active;
+                let (source, slot) = head.series.series_location_in_head(sid);
+                let is_inactive = head.classify_series_activity((source, slot), since) != Activity::Active;
                 is_inactive.then(|| {
                     (head.series_labels(sid), head.sources[source].slots[slot as usize].last_timestamp)
                 })
@@ -119,15 +121,15 @@ impl Shard {
 
     /// Returns a function that maps a series of `tenant` to the oldest timestamp that retention
     /// currently accepts.
-    pub fn retention_floors<'a>(&self, tenant: &'a TenantId) -> impl Fn(&Labels) -> i64 + use<'a> {
+    pub fn retention_cutoff_by_series<'a>(&self, tenant: &'a TenantId) -> impl Fn(&Labels) -> i64 + use<'a> {
         let head = &self.state.read().head;
         let floor = head.floor;
         let floors = Arc::clone(&head.series_floors);
         move |labels| floor.max(floors.retention_floor_for_series(tenant, labels))
     }
 
-    /// Returns the lowest ref that a series created from now on can get.
-    pub fn next_ref(&self) -> u64 {
+    /// Returns the lowest series ref that a series created from now on can get.
+    pub fn next_series_ref(&self) -> u64 {
         self.state.read().head.next_ref
     }
 
@@ -150,20 +152,21 @@ impl Shard {
         let _selection = self.selection_lock.read();
         let (index, sources) = {
             let head = &self.state.read().head;
-            let Some((tenant_number, index)) = head.tenant_index(tenant) else { return };
+            let Some((tenant_number, index)) = head.tenant_label_index(tenant) else { return };
             let sources = head.sources.iter_with_ids().filter(|(_, source)| source.tenant == tenant_number);
             (index, sources.map(|(id, _)| id).collect::<Vec<_>>())
         };
 
-        // A large target has several sources with the same key, and `up` is in only one of them.
+        // The head stores the series of a large target in several groups (sources) with the same
+        // key, and `up` is in only one of them.
         let mut is_down = HashMap::new();
         let mut ended = Vec::new();
         for id in sources {
             let SourceSeries { key, active, ended_last, ended_at, inactive } =
-                SourceSeries::classify_by_activity(&self.state.read().head, id, since, next_ref);
+                SourceSeries::group_series_by_activity(&self.state.read().head, id, since, next_ref);
             inactive.into_iter().for_each(|reference| visit(reference, None));
 
-            let index = index.read();
+            let index = index.read_lock_index();
             let mut labels_of = index.label_reader(Some(names));
             for (reference, sid, is_zero) in active {
                 let labels = labels_of(sid);
@@ -184,7 +187,7 @@ impl Shard {
 
         for (key, ended_at, series) in ended {
             let is_down = is_down.get(&key).copied().unwrap_or_else(|| was_failed_scrape(ended_at));
-            let index = index.read();
+            let index = index.read_lock_index();
             let mut labels_of = index.label_reader(Some(names));
             series.into_iter().for_each(|(reference, sid)| visit(reference, is_down.then(|| labels_of(sid))));
         }

@@ -8,7 +8,7 @@ use roaring::RoaringBitmap;
 use super::samples::MemoryCharge;
 use super::selection::{
     Presence, SampleLocation, clip_to_retention, corrupt_index_failure, day_range, is_day_within_range,
-    locate_series, may_have_deleted_samples, series_id_chunks,
+    locate_head_series_samples, may_have_deleted_samples, series_id_chunks,
 };
 use crate::head::{Head, day_of};
 use crate::index::{LabelTable, SeriesIndex as _};
@@ -20,8 +20,8 @@ use crate::shard::compact::merge::has_samples_in_memory;
 type SeriesVisitor<'v> =
     dyn FnMut(&LabelTable, &[u32], &mut dyn FnMut() -> Result<u64, Failure>) -> Result<(), Failure> + 'v;
 
-/// The storage location of a series in the label table, and whether the series is known to have had
-/// a sample in the queried range.
+/// Where the samples of a matching series are stored, and whether the series is known to have had a
+/// sample in the queried range.
 type Candidate = (SampleLocation, bool);
 
 impl Shard {
@@ -34,7 +34,7 @@ impl Shard {
     ) -> Result<LabelTable, Failure> {
         let selection = self.selection_lock.read();
         let (range, tombstones, floors) = {
-            let head = &self.readable_state()?.head;
+            let head = &self.lock_state_unless_reads_blocked()?.head;
             (clip_to_retention(head, request.range), head.tombstones.clone(), head.series_floors.clone())
         };
 
@@ -50,9 +50,9 @@ impl Shard {
         let mut seen = HashSet::with_capacity(candidates.len());
         let mut uncertain = Vec::new();
         for (row_index, (location, had_sample)) in candidates.into_iter().enumerate() {
-            let row = table.row_label_numbers(row_index);
+            let row = table.series_label_numbers(row_index);
             let floor = if has_floors {
-                floors.retention_floor_for_series(&request.tenant, &table.row_labels(row))
+                floors.retention_floor_for_series(&request.tenant, &table.labels_from_numbers(row))
             } else {
                 i64::MIN
             };
@@ -61,22 +61,25 @@ impl Shard {
                 || may_have_deleted_samples(&tombstones, location.reference, range)
             {
                 uncertain.push((location, row_index, floor));
-            } else if seen.insert(table.row_hash(row)) {
-                visit(&table, row, &mut || samples.stored_bytes(location))?;
+            } else if seen.insert(table.label_set_hash(row)) {
+                visit(&table, row, &mut || samples.series_stored_bytes(location))?;
             }
         }
 
         uncertain.retain(|(_, row_index, floor)| {
-            *floor <= range.until && !seen.contains(&table.row_hash(table.row_label_numbers(*row_index)))
+            *floor <= range.until
+                && !seen.contains(&table.label_set_hash(table.series_label_numbers(*row_index)))
         });
         uncertain.sort_unstable_by_key(|(location, ..)| {
             u64::from(location.source) << 32 | u64::from(location.slot)
         });
         for (location, row_index, floor) in uncertain {
             if samples.has_samples(location, floor)?
-                && seen.insert(table.row_hash(table.row_label_numbers(row_index)))
+                && seen.insert(table.label_set_hash(table.series_label_numbers(row_index)))
             {
-                visit(&table, table.row_label_numbers(row_index), &mut || samples.stored_bytes(location))?;
+                visit(&table, table.series_label_numbers(row_index), &mut || {
+                    samples.series_stored_bytes(location)
+                })?;
             }
         }
         Ok(table)
@@ -93,33 +96,37 @@ impl Shard {
         let mut candidates = Vec::new();
         let to_failure = |e| corrupt_index_failure(&e);
         let (index, needs_head) = {
-            let head = &self.readable_state()?.head;
-            (head.tenant_index(&request.tenant), !self.is_sealed_day(head, range))
+            let head = &self.lock_state_unless_reads_blocked()?.head;
+            (head.tenant_label_index(&request.tenant), !self.is_sealed_day(head, range))
         };
         let Some((tenant, index)) = index else { return Ok((table, candidates)) };
 
         if needs_head {
-            let ids = index.read().select_series(&request.matchers).map_err(to_failure)?;
+            let ids = index.read_lock_index().select_series(&request.matchers).map_err(to_failure)?;
             for chunk in series_id_chunks(&ids) {
-                let located = locate_series(&self.readable_state()?.head, chunk.iter().copied(), range);
+                let located = locate_head_series_samples(
+                    &self.lock_state_unless_reads_blocked()?.head,
+                    chunk.iter().copied(),
+                    range,
+                );
                 let found =
                     chunk.into_iter().zip(located).filter(|(_, (_, presence))| *presence != Presence::None);
                 candidates.extend(
                     found.clone().map(|(_, (location, presence))| (location, presence == Presence::Some)),
                 );
                 let found: RoaringBitmap = found.map(|(id, _)| id).collect();
-                table.add_head_series(&index.read(), &found).map_err(to_failure)?;
+                table.add_series_from_head_index(&index.read_lock_index(), &found).map_err(to_failure)?;
             }
         }
 
         for day in self.indexed_days(range) {
-            for index in self.day_indexes(day, tenant)? {
+            for index in self.label_indexes_of_day(day, tenant)? {
                 let ids = index.label_index().select_series(&request.matchers).map_err(to_failure)?;
                 let candidate = |(source, slot, reference)| {
                     (SampleLocation { source, slot, reference }, is_day_within_range(day, range))
                 };
                 candidates.extend(index.series_locations(&ids)?.into_iter().map(candidate));
-                table.add_sealed_series(index.label_index(), &ids).map_err(to_failure)?;
+                table.add_series_from_sealed_index(index.label_index(), &ids).map_err(to_failure)?;
             }
         }
         Ok((table, candidates))

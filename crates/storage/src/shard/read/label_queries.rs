@@ -12,7 +12,7 @@ use model::{Failure, StringSet, TimeRange};
 use super::samples::MemoryCharge;
 use super::selection::{
     Presence, SampleLocation, clip_to_retention, corrupt_index_failure, day_range, is_day_within_range,
-    locate_series, may_have_deleted_samples, presence_in_range,
+    locate_head_series_samples, may_have_deleted_samples, sample_presence_in_range,
 };
 use crate::head::{Tombstone, day_of};
 use crate::index::{IndexError, SeriesIndex, SharedIndex, TermsWithSeries};
@@ -32,7 +32,8 @@ struct LabelSearch<'a> {
     head_index: Arc<SharedIndex>,
     range: TimeRange,
     tombstones: Arc<Vec<Tombstone>>,
-    /// The per-series retention floors, if samples in the range may have expired.
+    /// The oldest retained timestamps of series under retention rules, if samples in the range may
+    /// have expired.
     floors: Option<Arc<SeriesFloors>>,
     /// Whether every head series has samples in the range. This holds for an unbounded range unless
     /// samples were deleted.
@@ -46,36 +47,38 @@ enum Index {
 }
 
 impl Shard {
-    /// Announces the expected cost of a label name or value query to its budget. Implements
-    /// [`model::seam::SeriesSource::charge_label_lookup`].
-    pub(in crate::shard) fn announce_label_query_cost(
+    /// Charges the expected cost of a label name or value query to its query budget. Implements
+    /// [`model::seam::SeriesSource::charge_label_lookup_to_budget`].
+    pub(in crate::shard) fn charge_label_query_to_budget(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
     ) -> Result<(), Failure> {
         let (Terms::ValuesOf(name), []) = (terms, &request.matchers[..]) else {
-            return request.budget.check_may_block();
+            return request.budget.fail_if_blocking_is_forbidden();
         };
-        let _selection = self.begin_selection(request)?;
-        let Some((_, index)) = self.readable_state()?.head.tenant_index(&request.tenant) else {
+        let _selection = self.lock_for_series_selection(request)?;
+        let Some((_, index)) =
+            self.lock_state_unless_reads_blocked()?.head.tenant_label_index(&request.tenant)
+        else {
             return Ok(());
         };
-        let values = index.read_with_budget(&request.budget)?.n_label_values(name);
-        request.budget.charge_inline_work(LABEL_VALUE_COST * values as u64)
+        let values = index.read_lock_index_with_query_budget(&request.budget)?.n_label_values(name);
+        request.budget.charge_shared_thread_work(LABEL_VALUE_COST * values as u64)
     }
 
     /// Adds to `found` the label names or values of the matching series that have samples in the
-    /// range. Implements [`model::seam::SeriesSource::add_label_terms`].
+    /// range. Implements [`model::seam::SeriesSource::add_label_names_or_values`].
     pub(in crate::shard) fn collect_label_names_or_values(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        let _selection = self.begin_selection(request)?;
+        let _selection = self.lock_for_series_selection(request)?;
         let search = {
-            let head = &self.readable_state()?.head;
-            let Some((tenant, head_index)) = head.tenant_index(&request.tenant) else { return Ok(()) };
+            let head = &self.lock_state_unless_reads_blocked()?.head;
+            let Some((tenant, head_index)) = head.tenant_label_index(&request.tenant) else { return Ok(()) };
             let range = clip_to_retention(head, request.range);
             let tombstones = Arc::clone(&head.tombstones);
             let floors = (head.series_floors.highest_retention_floor(&request.tenant)
@@ -84,7 +87,7 @@ impl Shard {
             let all_head_series_have_samples = floors.is_none()
                 && range.after < head.floor.max(i64::MIN + 1)
                 && range.until == i64::MAX
-                && tombstones.iter().all(Tombstone::is_replacement)
+                && tombstones.iter().all(Tombstone::is_sample_replacement)
                 && head.sources.iter().all(|source| source.slots_with_newest_deleted.is_empty());
             LabelSearch {
                 shard: self,
@@ -100,15 +103,15 @@ impl Shard {
         };
 
         let add_day = |day: i64, found: &mut StringSet| {
-            request.budget.check_may_continue()?;
-            self.day_indexes(day, search.tenant)?
+            request.budget.check_cancellation_and_limits()?;
+            self.label_indexes_of_day(day, search.tenant)?
                 .into_iter()
                 .try_for_each(|sealed| search.collect_from_label_index(&Index::Day(day, sealed), found))
         };
 
-        // Decide whether the head is needed before listing the indexed days, because a day may be
-        // sealed between the two steps.
-        let needs_head = !self.is_covered_by_sealed_days(search.range);
+        // Decide whether the head must be searched before listing the days that have a label index,
+        // because a day's file and index may be written between the two steps.
+        let needs_head = !self.is_range_covered_by_day_indexes(search.range);
         // Searching the head and partly covered days may require reading samples, so search them
         // last, when most label names or values have already been found.
         let (whole, partial): (Vec<_>, Vec<_>) = self
@@ -124,7 +127,7 @@ impl Shard {
 
     /// Returns whether the indexes of sealed days list every series with samples in `range`, so
     /// that the head can be skipped.
-    fn is_covered_by_sealed_days(&self, range: TimeRange) -> bool {
+    fn is_range_covered_by_day_indexes(&self, range: TimeRange) -> bool {
         let first = day_of(range.after.saturating_add(1));
         let last = day_of(range.until);
         let stored = self.days.stored.read();
@@ -139,14 +142,14 @@ impl LabelSearch<'_> {
     /// in `found` yet.
     fn collect_from_label_index(&self, index: &Index, found: &mut StringSet) -> Result<(), Failure> {
         let matchers = &self.request.matchers;
-        let (matching, TermsWithSeries { terms, series }) = self.query_index(index, |labels| {
+        let (matching, TermsWithSeries { terms, series }) = self.query_label_index(index, |labels| {
             let mut matching = (!matchers.is_empty()).then(|| labels.select_series(matchers)).transpose()?;
             if let (Some(floors), Index::Day(day, _)) = (&self.floors, index) {
                 *matching.get_or_insert_with(|| labels.all_series().into_owned()) -=
                     floors.expired_series(&self.request.tenant, labels, *day)?;
             }
             let witnesses = labels
-                .find_terms_with_series(self.terms, matching.as_ref(), &|term| !found.contains(term))?;
+                .find_label_names_or_values(self.terms, matching.as_ref(), &|term| !found.contains(term))?;
             Ok((matching, witnesses))
         })?;
         if series.is_empty() {
@@ -157,16 +160,17 @@ impl LabelSearch<'_> {
         let mut candidates: Vec<(usize, u32)> = series.iter().copied().enumerate().collect();
         candidates
             .chunks(SERIES_PER_LOCK)
-            .try_for_each(|part| self.check_candidates_for_samples(index, part, &mut has_samples))?;
+            .try_for_each(|part| self.mark_labels_with_samples(index, part, &mut has_samples))?;
 
         candidates.clear();
         for (term_index, (term, witness)) in terms.iter().zip(&series).enumerate() {
             if has_samples[term_index] {
                 continue;
             }
-            self.request.budget.check_may_continue()?;
-            let mut others = self.query_index(index, |index| index.series_with_term(self.terms, term))?;
-            self.request.budget.charge_inline_work(LABEL_VALUE_COST * others.len())?;
+            self.request.budget.check_cancellation_and_limits()?;
+            let mut others = self
+                .query_label_index(index, |index| index.series_with_label_name_or_value(self.terms, term))?;
+            self.request.budget.charge_shared_thread_work(LABEL_VALUE_COST * others.len())?;
             others.remove(*witness);
             if let Some(matching) = &matching {
                 others &= matching;
@@ -174,11 +178,7 @@ impl LabelSearch<'_> {
             for series in others.iter().rev() {
                 candidates.push((term_index, series));
                 if candidates.len() == SERIES_PER_LOCK {
-                    self.check_candidates_for_samples(
-                        index,
-                        &std::mem::take(&mut candidates),
-                        &mut has_samples,
-                    )?;
+                    self.mark_labels_with_samples(index, &std::mem::take(&mut candidates), &mut has_samples)?;
                     if has_samples[term_index] {
                         break;
                     }
@@ -186,18 +186,18 @@ impl LabelSearch<'_> {
             }
         }
 
-        self.check_candidates_for_samples(index, &candidates, &mut has_samples)?;
+        self.mark_labels_with_samples(index, &candidates, &mut has_samples)?;
         found.extend(terms.iter().zip(has_samples).filter_map(|(term, has)| has.then_some(term)));
         Ok(())
     }
 
-    fn query_index<T>(
+    fn query_label_index<T>(
         &self,
         index: &Index,
         query: impl FnOnce(&dyn SeriesIndex) -> Result<T, IndexError>,
     ) -> Result<T, Failure> {
         let result = match index {
-            Index::Head => query(&*self.head_index.read_with_budget(&self.request.budget)?),
+            Index::Head => query(&*self.head_index.read_lock_index_with_query_budget(&self.request.budget)?),
             Index::Day(_, sealed) => query(sealed.label_index()),
         };
         result.map_err(|error| corrupt_index_failure(&error))
@@ -205,13 +205,13 @@ impl LabelSearch<'_> {
 
     /// Sets `has_samples` for each label name or value that has a candidate series with samples. A
     /// candidate is an index into `has_samples` and a series ordinal.
-    fn check_candidates_for_samples(
+    fn mark_labels_with_samples(
         &self,
         index: &Index,
         candidates: &[(usize, u32)],
         has_samples: &mut [bool],
     ) -> Result<(), Failure> {
-        self.request.budget.check_after_series(candidates.len())?;
+        self.request.budget.check_cancellation_and_limits_after_series(candidates.len())?;
         let mut uncertain: Vec<(SampleLocation, usize, i64)> = Vec::new();
         let mut record = |term_index: usize,
                           location: SampleLocation,
@@ -228,18 +228,22 @@ impl LabelSearch<'_> {
 
         match index {
             Index::Head => {
-                let head = &self.shard.readable_state()?.head;
-                for ((term_index, id), (location, presence)) in candidates.iter().zip(locate_series(
-                    head,
-                    candidates.iter().map(|(_, id)| *id),
-                    self.range,
-                )) {
+                let head = &self.shard.lock_state_unless_reads_blocked()?.head;
+                for ((term_index, id), (location, presence)) in candidates
+                    .iter()
+                    .zip(locate_head_series_samples(head, candidates.iter().map(|(_, id)| *id), self.range))
+                {
                     if let Some(floors) = &self.floors {
                         let floor =
                             floors.retention_floor_for_series(&self.request.tenant, &head.series_labels(*id));
                         let retained =
                             TimeRange { after: self.range.after.max(floor.saturating_sub(1)), ..self.range };
-                        record(*term_index, location, presence_in_range(head, location, retained), retained);
+                        record(
+                            *term_index,
+                            location,
+                            sample_presence_in_range(head, location, retained),
+                            retained,
+                        );
                     } else {
                         record(
                             *term_index,
@@ -270,7 +274,7 @@ impl LabelSearch<'_> {
             return Ok(());
         }
 
-        self.request.budget.check_may_block()?;
+        self.request.budget.fail_if_blocking_is_forbidden()?;
         uncertain.sort_unstable();
         let charge = MemoryCharge::new(&self.request.budget, 0)?;
         let mut samples = self.shard.sample_reader(
@@ -279,7 +283,7 @@ impl LabelSearch<'_> {
             charge,
         )?;
         for (location, term_index, floor) in uncertain {
-            self.request.budget.check_may_continue()?;
+            self.request.budget.check_cancellation_and_limits()?;
             has_samples[term_index] = has_samples[term_index] || samples.has_samples(location, floor)?;
         }
         Ok(())

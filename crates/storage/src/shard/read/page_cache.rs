@@ -1,4 +1,5 @@
-//! Access to a group's stored pages through a cache that all shards of a node share.
+//! Access to the stored pages of a page group (64 adjacent series of one target) through a cache
+//! that all shards of a node share.
 //!
 //! A query for one series of each target spends most of its time finding, verifying and opening pages of 64 series.
 //! Dashboards and rules repeat such queries, so the pages stay open until their shard's day is written to. If only a few
@@ -19,11 +20,12 @@ use crate::page::{PageReader, SharedPage};
 use crate::shard::Shard;
 use crate::shard::keys::{self, PageKey};
 
-/// The approximate memory of one hour of a group's pages, in bytes.
+/// The approximate memory of one hour of pages of a page group (64 series), in bytes.
 const TYPICAL_ENTRY_BYTES: usize = 16 << 10;
-/// The maximum number of series of a group that are cached without the rest of the group.
+/// The maximum number of series of a page group (64 series) that are cached without the rest of the
+/// group.
 const MAX_EXCERPT_SERIES: u32 = 16;
-/// The bit mask that selects all 64 slots of a page group.
+/// The bit mask that selects all 64 series of a page group.
 const ALL_SLOTS: u64 = u64::MAX;
 /// The memory of a cache entry without pages, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
@@ -31,14 +33,15 @@ const ENTRY_OVERHEAD_BYTES: usize = 200;
 /// The query cost of reading one series from a page, in samples.
 const PAGE_READ_COST: u64 = 64;
 
-/// The key of the page cache: `(day, shard, (source, page group))`.
+/// The key of the page cache: `(day, shard, (source, page group))`. A source is the series of one
+/// target, and a page group is 64 of them.
 type Key = (i64, u32, (u32, u32));
 
 /// A cache of opened pages, shared by the shards of a node.
 #[derive(Debug)]
 pub(crate) struct PageCache(Cache<Key, Arc<CachedPages>, MemoryWeighter, hashbrown::DefaultHashBuilder>);
 
-/// The cached pages of one page group (64 adjacent slots) on one day.
+/// The cached storage pages of one page group (64 adjacent series of one target) on one day.
 #[derive(Debug)]
 struct CachedPages {
     /// The store's page version before these pages were read, used to detect later writes.
@@ -46,7 +49,7 @@ struct CachedPages {
     /// The time range that these pages cover completely: no other page of the group has samples in
     /// it.
     covered_range: TimeRange,
-    /// The bit mask of the slots whose series the cached pages contain.
+    /// The bit mask of the page group's 64 series that the cached pages contain.
     slots: u64,
     pages: Vec<SharedPage>,
     memory_bytes: usize,
@@ -92,15 +95,22 @@ pub(in crate::shard) struct StoredPages<'a> {
 
 impl<'a> StoredPages<'a> {
     pub(in crate::shard) fn new(shard: &'a Shard, spans: Arc<Spans>) -> Self {
-        let version = shard.kv.page_versions().current_version();
+        let version = shard.kv.page_version_tracker().current_page_write_version();
         // Bypass the database's block cache: the pages are cached here, and would otherwise take
         // twice the memory.
-        Self { shard, spans, version, cursor: shard.kv.scan_cursor(Family::Pages), last_group_prefix: None }
+        Self {
+            shard,
+            spans,
+            version,
+            cursor: shard.kv.open_uncached_cursor(Family::Pages),
+            last_group_prefix: None,
+        }
     }
 
-    /// Calls `visit` for the pages of a source's group on `day` that overlap `range`. They include
-    /// at least the series in the mask `slots`. Fails if a page is corrupt or unreadable.
-    pub(in crate::shard) fn visit_pages(
+    /// Calls `visit` for the pages of a page group (64 series of one target) on `day` that overlap
+    /// `range`. They include at least the series in the bit mask `slots`. Fails if a page is
+    /// corrupt or unreadable.
+    pub(in crate::shard) fn visit_stored_pages_in_range(
         &mut self,
         (day, group): (i64, (u32, u32)),
         slots: u64,
@@ -111,26 +121,33 @@ impl<'a> StoredPages<'a> {
         let shard = self.shard;
         let version = self.version;
         let key = (day, shard.id.0, group);
-        let prefix = keys::group_prefix(day, shard.id, group.0, group.1);
+        let prefix = keys::slot_group_page_key_prefix(day, shard.id, group.0, group.1);
         let is_usable = |cached: &CachedPages| {
             cached.covered_range.after <= range.after
                 && range.until <= cached.covered_range.until
                 && slots & !cached.slots == 0
-                && shard.kv.page_versions().is_unchanged_since(&prefix, cached.version.min(version))
+                && shard
+                    .kv
+                    .page_version_tracker()
+                    .is_page_unchanged_since(&prefix, cached.version.min(version))
         };
 
         let entry = match shard.page_cache.0.get(&key) {
             Some(cached) if is_usable(&cached) => cached,
             cached => {
                 let ScanStart { min_time: Some(min_time), skipped_until } =
-                    self.spans.scan_start(day, group.0, range.after)
+                    self.spans.find_page_scan_start(day, group.0, range.after)
                 else {
                     return Ok(());
                 };
-                budget.check_may_block()?;
-                let slots = slots_to_cache(slots, cached.map(|cached| cached.slots));
-                let loaded =
-                    Arc::new(self.read_group_pages(prefix, (min_time, skipped_until), slots, range)?);
+                budget.fail_if_blocking_is_forbidden()?;
+                let slots = choose_series_slots_to_cache(slots, cached.map(|cached| cached.slots));
+                let loaded = Arc::new(self.read_page_group_from_database(
+                    prefix,
+                    (min_time, skipped_until),
+                    slots,
+                    range,
+                )?);
                 shard.page_cache.0.insert(key, Arc::clone(&loaded));
                 loaded
             }
@@ -138,15 +155,15 @@ impl<'a> StoredPages<'a> {
 
         // Count the pages before visiting them, so that the CPU cache misses for the different
         // pages overlap.
-        let wanted = entry.pages.iter().filter(|page| page.overlaps(range));
-        budget.charge_inline_work(PAGE_READ_COST * wanted.clone().count() as u64)?;
+        let wanted = entry.pages.iter().filter(|page| page.overlaps_time_range(range));
+        budget.charge_shared_thread_work(PAGE_READ_COST * wanted.clone().count() as u64)?;
         wanted.for_each(visit);
         Ok(())
     }
 
     /// Reads from the database the pages with the key `prefix` that begin at `min_time` or later.
     /// The group's earlier pages have no samples after `skipped_until`.
-    fn read_group_pages(
+    fn read_page_group_from_database(
         &mut self,
         prefix: Vec<u8>,
         (min_time, skipped_until): (i64, i64),
@@ -156,15 +173,16 @@ impl<'a> StoredPages<'a> {
         let mut pages = Vec::new();
         let mut covered_range = TimeRange { after: skipped_until, until: i64::MAX };
 
-        // A seek takes longer than reading a small group, and the cursor is often already at the
-        // next wanted group.
+        // Seek only if necessary: a seek takes longer than reading a small page group, and the
+        // database cursor is often already at the next wanted group.
         let seek_key = keys::page_seek_key(&prefix, false, min_time);
         let is_ahead = self.last_group_prefix.take().is_some_and(|last_prefix| last_prefix < prefix);
-        if !is_ahead || self.cursor.current_entry().is_some_and(|(key, _)| key < &seek_key[..]) {
+        if !is_ahead || self.cursor.current_key_and_value().is_some_and(|(key, _)| key < &seek_key[..]) {
             self.cursor.seek(&seek_key);
         }
 
-        while let Some((key, value)) = self.cursor.current_entry().filter(|(key, _)| key.starts_with(&prefix))
+        while let Some((key, value)) =
+            self.cursor.current_key_and_value().filter(|(key, _)| key.starts_with(&prefix))
         {
             let Some(page_key) = PageKey::decode(key) else {
                 return Err(self.shard.report_corruption("page key", format!("{key:02x?}")));
@@ -182,24 +200,24 @@ impl<'a> StoredPages<'a> {
                     ALL_SLOTS => PageReader::open(Arc::from(value)),
                     _ => PageReader::open(value).and_then(|page| page.copy_selected_series(slots)),
                 };
-                pages.push(Arc::new(
-                    page.map_err(|e| self.shard.report_corruption(&page_key.describe(), e.to_string()))?,
-                ));
+                pages.push(Arc::new(page.map_err(|e| {
+                    self.shard.report_corruption(&page_key.format_page_description(), e.to_string())
+                })?));
             }
-            self.cursor.advance();
+            self.cursor.move_to_next_key();
         }
 
-        self.cursor.check_status()?;
+        self.cursor.check_iteration_error()?;
         self.last_group_prefix = Some(prefix);
         let memory_bytes = ENTRY_OVERHEAD_BYTES + pages.iter().map(|page| page.memory_bytes()).sum::<usize>();
         Ok(CachedPages { version: self.version, covered_range, slots, pages, memory_bytes })
     }
 }
 
-/// Returns the slots of a group to cache, given the `wanted` ones and those `cached` so far. Once a
-/// query wants other slots than the previous one, the whole group is cached; otherwise each panel
-/// of a dashboard would read the group again.
-fn slots_to_cache(wanted: u64, cached: Option<u64>) -> u64 {
+/// Returns the bit mask of the series of a page group to cache, given the `wanted` ones and those
+/// `cached` so far. Once a query wants other series than the previous one, the whole group is
+/// cached; otherwise each panel of a dashboard would read the group again.
+fn choose_series_slots_to_cache(wanted: u64, cached: Option<u64>) -> u64 {
     let slots = cached.unwrap_or(wanted);
     if wanted & !slots == 0 && slots.count_ones() <= MAX_EXCERPT_SERIES { slots } else { ALL_SLOTS }
 }

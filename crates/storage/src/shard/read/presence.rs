@@ -1,7 +1,7 @@
 //! Determines which series have undeleted samples in a range.
 //!
-//! Indexes are consulted first: the newest sample of a series in the head, and the day of a series in a sealed index.
-//! Samples are read only if neither decides it.
+//! Indexes are consulted first: the head's index has the time of each series' newest sample, and a
+//! completed day's index lists the series of that day. Samples are read only if neither decides it.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::shard::Shard;
 impl Shard {
     /// Returns the labels of at most `limit` (0 = unlimited) matching series that have samples in
     /// the range.
-    pub(in crate::shard) fn series_with_data(
+    pub(in crate::shard) fn labels_of_series_with_samples(
         &self,
         request: &SelectRequest,
         limit: usize,
@@ -35,7 +35,7 @@ impl Shard {
             let unconfirmed = selected
                 .iter()
                 .filter(|series| !series.has_samples_for_certain)
-                .flat_map(SelectedSeries::all_locations);
+                .flat_map(SelectedSeries::all_sample_locations);
             let mut samples = self.sample_reader(unconfirmed.copied(), request, charge)?;
             let mut kept = Vec::with_capacity(selected.len());
             for series in selected {
@@ -44,8 +44,8 @@ impl Shard {
                 }
                 let mut has_samples = series.has_samples_for_certain;
                 if !has_samples {
-                    request.budget.check_may_continue()?;
-                    for location in series.all_locations() {
+                    request.budget.check_cancellation_and_limits()?;
+                    for location in series.all_sample_locations() {
                         has_samples = has_samples || samples.has_samples(*location, series.floor)?;
                     }
                 }
@@ -65,15 +65,20 @@ impl Shard {
 
     /// Returns a digest of the labels in the head's index and in the day indexes of the requested
     /// range, whether or not their series have samples in it.
-    pub(in crate::shard) fn label_digest(&self, request: &SelectRequest) -> Result<Digest, Failure> {
+    pub(in crate::shard) fn compute_indexed_labels_digest(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<Digest, Failure> {
         let _selection = self.selection_lock.read();
-        let Some((tenant, index)) = self.readable_state()?.head.tenant_index(&request.tenant) else {
+        let Some((tenant, index)) =
+            self.lock_state_unless_reads_blocked()?.head.tenant_label_index(&request.tenant)
+        else {
             return Ok(Digest::default());
         };
-        let mut digest = index.read().label_digest().map_err(|e| corrupt_index_failure(&e))?;
+        let mut digest = index.read_lock_index().label_digest().map_err(|e| corrupt_index_failure(&e))?;
         for day in self.indexed_days(request.range) {
-            request.budget.check_may_continue()?;
-            for sealed in self.day_indexes(day, tenant)? {
+            request.budget.check_cancellation_and_limits()?;
+            for sealed in self.label_indexes_of_day(day, tenant)? {
                 digest.merge(sealed.label_index().label_digest().map_err(|e| corrupt_index_failure(&e))?);
             }
         }

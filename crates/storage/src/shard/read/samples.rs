@@ -18,30 +18,33 @@ use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
 use crate::head::source::{ClosedTile, LazyPage, OpenSamples, SealedPage, Source};
 use crate::head::tile::Tile;
-use crate::page::{PageScratch, Precedence, SharedPage, merge_series_parts, slot_bit};
+use crate::page::{PageScratch, Precedence, SharedPage, merge_samples_by_precedence, series_slot_bitmask};
 use crate::shard::Shard;
 
-/// A page group as `(source, group)`, with the bit mask of the slots to read from it.
+/// A group of 64 series that share pages, as `(source, group)`, with the bit mask of the series to
+/// read from it. A source is the series of one target.
 type GroupSlots = ((u32, u32), u64);
 
-/// A snapshot of a source's in-memory data.
+/// A snapshot of the in-memory samples of a source (the series of one target).
 #[derive(Debug, Default)]
 struct SourceSnapshot {
     tile: Option<Arc<Tile>>,
     extras: Option<Arc<Extras>>,
-    /// The source's sealed pages that are still in memory, each with the number of its page group.
+    /// The target's encoded storage pages that are still in memory, each with the number of its
+    /// group of 64 series.
     sealed: Vec<(u32, Arc<LazyPage>)>,
     closed: Vec<ClosedTile>,
     out_of_order: Option<Arc<OutOfOrderSamples>>,
-    /// The out-of-order samples sorted by slot and time. Of duplicates, only the one with the
-    /// lowest sequence number is kept. Built when the source is first read.
+    /// The out-of-order samples sorted by series slot and time. Of duplicates, only the one with
+    /// the lowest sequence number is kept. Built when this snapshot is first read.
     sorted_out_of_order: Vec<OutOfOrderSample>,
 }
 
 impl SourceSnapshot {
-    /// Takes a snapshot of a source's in-memory data. Of its sealed pages, keeps only those that
-    /// belong to `groups` (sorted ascending) and overlap `range`.
-    fn from_source(source: &Source, groups: &[GroupSlots], range: TimeRange) -> Self {
+    /// Takes a snapshot of the in-memory samples of `source` (the series of one target). Of its
+    /// encoded pages, keeps only those that belong to `groups` (sorted ascending) and overlap
+    /// `range`.
+    fn capture_in_memory_samples(source: &Source, groups: &[GroupSlots], range: TimeRange) -> Self {
         let is_wanted = |page: &&SealedPage| {
             page.min_time <= range.until
                 && page.max_time > range.after
@@ -62,13 +65,14 @@ impl SourceSnapshot {
         }
     }
 
-    /// Returns the samples of the closed and open tiles, oldest tile first.
-    fn unsealed_tiles(&self) -> impl Iterator<Item = OpenSamples<'_>> {
-        self.closed.iter().map(ClosedTile::samples).chain(self.open_tile())
+    /// Returns the samples of the closed and open tiles (buffers not yet encoded into pages),
+    /// oldest tile first.
+    fn samples_of_unsealed_tiles(&self) -> impl Iterator<Item = OpenSamples<'_>> {
+        self.closed.iter().map(ClosedTile::samples).chain(self.samples_of_open_tile())
     }
 
-    /// Returns the samples of the open tile.
-    fn open_tile(&self) -> Option<OpenSamples<'_>> {
+    /// Returns the samples of the open tile (the buffer that receives new samples).
+    fn samples_of_open_tile(&self) -> Option<OpenSamples<'_>> {
         self.tile.as_ref().map(|tile| OpenSamples { tile, extras: self.extras.as_deref() })
     }
 
@@ -80,7 +84,7 @@ impl SourceSnapshot {
         }
     }
 
-    fn out_of_order_samples_in_slot(&self, slot: u32) -> &[OutOfOrderSample] {
+    fn out_of_order_samples_of_series(&self, slot: u32) -> &[OutOfOrderSample] {
         let from = self.sorted_out_of_order.partition_point(|s| s.slot < slot);
         let len = self.sorted_out_of_order[from..].partition_point(|s| s.slot == slot);
         &self.sorted_out_of_order[from..from + len]
@@ -100,7 +104,7 @@ impl MemoryCharge {
         Ok(charge)
     }
 
-    fn set_charged_bytes(&mut self, base: u64, bytes: u64) -> Result<(), Failure> {
+    fn set_bytes_charged_to_budget(&mut self, base: u64, bytes: u64) -> Result<(), Failure> {
         let total = base + bytes;
         if total > self.bytes {
             let additional = total - self.bytes;
@@ -129,13 +133,21 @@ struct DecodedBytes {
 
 impl DecodedBytes {
     /// Charges the query's memory budget for the samples of `data` from index `first_row` on.
-    fn charge_samples(&mut self, data: &SeriesData, first_row: usize) -> Result<(), Failure> {
+    fn charge_samples_to_memory_budget(
+        &mut self,
+        data: &SeriesData,
+        first_row: usize,
+    ) -> Result<(), Failure> {
         let histograms = data.histograms.iter().rev().take_while(|(at, _)| *at as usize >= first_row);
         let sizes = histograms
             .map(|(_, h)| size_of::<Histogram>() + 8 * (h.positive_buckets.len() + h.negative_buckets.len()));
         let sample_bytes = if data.starts.is_empty() { 16 } else { 24 };
         self.current += ((data.timestamps.len() - first_row) * sample_bytes + sizes.sum::<usize>()) as u64;
-        if self.current > self.charge.bytes { self.charge.set_charged_bytes(0, self.current) } else { Ok(()) }
+        if self.current > self.charge.bytes {
+            self.charge.set_bytes_charged_to_budget(0, self.current)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -155,25 +167,28 @@ impl LazyFile {
                 .is_none_or(|windows| !windows.has_gaps() || windows.overlaps_range(day.after + 1, day.until))
     }
 
-    fn get_or_open_reader(&mut self, charge: &mut MemoryCharge) -> Result<&mut DayReader, Failure> {
+    fn get_or_open_day_file_reader(&mut self, charge: &mut MemoryCharge) -> Result<&mut DayReader, Failure> {
         match &mut self.reader {
             Some(reader) => Ok(reader),
             unopened => {
-                charge.budget.check_may_block()?;
-                charge.set_charged_bytes(charge.bytes, DayReader::MEMORY.min(self.file.record.id.size))?;
+                charge.budget.fail_if_blocking_is_forbidden()?;
+                charge.set_bytes_charged_to_budget(
+                    charge.bytes,
+                    DayReader::MEMORY.min(self.file.record.id.size),
+                )?;
                 Ok(unopened.insert(DayReader::new(&self.file)?))
             }
         }
     }
 }
 
-/// A page of the page group being read, with scratch buffers for decoding it.
+/// A storage page of the group of series being read, with scratch buffers for decoding it.
 struct OpenPage {
     page: SharedPage,
     scratch: PageScratch,
 }
 
-/// The loaded pages of one page group, which covers 64 adjacent slots of a source.
+/// The loaded storage pages of one page group: 64 adjacent series of one target.
 #[derive(Default)]
 struct PageGroup {
     loaded: Option<GroupSlots>,
@@ -188,7 +203,7 @@ struct PageGroup {
 impl PageGroup {
     fn add_page(&mut self, page: SharedPage) {
         let mut scratch = self.spare_scratch.pop().unwrap_or_default();
-        scratch.reset();
+        scratch.discard_decoded_columns();
         self.pages.push(OpenPage { page, scratch });
     }
 }
@@ -197,7 +212,8 @@ impl PageGroup {
 pub(in crate::shard) struct SampleReader<'a> {
     shard: &'a Shard,
     stored: StoredPages<'a>,
-    /// The page groups to read in ascending order, each with the mask of its selected slots.
+    /// The groups of 64 series whose pages are read, in ascending order, each with the bit mask of
+    /// its selected series.
     groups: Vec<GroupSlots>,
     /// The days in the queried range that have pages in the database.
     days: Vec<i64>,
@@ -221,8 +237,9 @@ impl Shard {
         request: &SelectRequest,
         charge: MemoryCharge,
     ) -> Result<SampleReader<'_>, Failure> {
-        let (mut groups, mut refs): (Vec<GroupSlots>, Vec<u64>) =
-            locations.map(|p| ((p.page_group(), slot_bit(p.slot)), p.reference)).unzip();
+        let (mut groups, mut refs): (Vec<GroupSlots>, Vec<u64>) = locations
+            .map(|p| ((p.storage_page_group_id(), series_slot_bitmask(p.slot)), p.reference))
+            .unzip();
         groups.sort_unstable_by_key(|(group, _)| *group);
         groups.dedup_by(|next, kept| {
             kept.1 |= if next.0 == kept.0 { next.1 } else { 0 };
@@ -231,11 +248,18 @@ impl Shard {
         groups.shrink_to_fit();
 
         let (sources, all_tombstones, range, stored, (days, files)) = {
-            let state = self.readable_state_after_replacements(&refs, request)?;
+            let state = self.read_lock_after_sample_replacements(&refs, request)?;
             let head = &state.head;
             let snapshots = groups.chunk_by(|a, b| a.0.0 == b.0.0).filter_map(|groups| {
                 let source = groups.first()?.0.0;
-                Some((source, SourceSnapshot::from_source(head.sources.get(source)?, groups, request.range)))
+                Some((
+                    source,
+                    SourceSnapshot::capture_in_memory_samples(
+                        head.sources.get(source)?,
+                        groups,
+                        request.range,
+                    ),
+                ))
             });
             let sources: HashMap<u32, SourceSnapshot> = snapshots.collect();
             // Create the cursor under the state lock, because installing a snapshot from another
@@ -244,7 +268,7 @@ impl Shard {
             // List the day files after creating the cursor: a file is published before the pages
             // that it replaces are deleted.
             let range = clip_to_retention(head, request.range);
-            (sources, head.tombstones.clone(), range, stored, self.page_days_and_files(range))
+            (sources, head.tombstones.clone(), range, stored, self.days_with_pages_and_day_files(range))
         };
 
         let mut tombstones: HashMap<u64, Vec<(u64, TimeRange)>> = HashMap::new();
@@ -300,11 +324,13 @@ impl SampleReader<'_> {
         if !self.tombstones.contains_key(&location.reference) {
             let is_within_range =
                 |page: &SharedPage| page.min_time() > range.after && page.max_time() <= range.until;
-            // A series with a single row may have only a staleness marker, but two rows are never
-            // both markers.
+            // A series with a single sample in a page may have only a staleness marker, but two
+            // samples are never both markers.
             let has_multiple_rows = |open: &OpenPage| {
                 let series = || {
-                    open.page.position_of_slot(location.slot).and_then(|at| open.page.iter_series().nth(at))
+                    open.page
+                        .series_position_of_slot(location.slot)
+                        .and_then(|at| open.page.iter_series().nth(at))
                 };
                 is_within_range(&open.page) && series().is_some_and(|series| series.rows > 1)
             };
@@ -313,7 +339,7 @@ impl SampleReader<'_> {
             }
 
             for file in self.files.iter_mut().filter(|file| file.is_needed_by_query(floor, None)) {
-                file.get_or_open_reader(&mut self.charge)?.read_samples(
+                file.get_or_open_day_file_reader(&mut self.charge)?.read_samples(
                     location.to_file_location(),
                     range,
                     None,
@@ -345,11 +371,12 @@ impl SampleReader<'_> {
         self.group.pages.iter().for_each(|open| open.page.prefetch_series(location.slot));
 
         let snapshot = self.sources.get(&location.source);
-        let has_out_of_order =
-            snapshot.is_some_and(|m| !m.out_of_order_samples_in_slot(location.slot).is_empty())
-                || self.group.pages.iter().any(|p| {
-                    p.page.meta().is_out_of_order && p.page.position_of_slot(location.slot).is_some()
-                });
+        let has_out_of_order = snapshot
+            .is_some_and(|m| !m.out_of_order_samples_of_series(location.slot).is_empty())
+            || self.group.pages.iter().any(|p| {
+                p.page.page_metadata().is_out_of_order
+                    && p.page.series_position_of_slot(location.slot).is_some()
+            });
         let inclusive_range = range.after.saturating_add(1)..=range.until;
 
         if !has_out_of_order && !self.tombstones.contains_key(&location.reference) {
@@ -357,28 +384,28 @@ impl SampleReader<'_> {
             // a whole.
             for file in self.files.iter_mut().filter(|file| file.is_needed_by_query(floor, windows)) {
                 let previous_len = out.timestamps.len();
-                file.get_or_open_reader(&mut self.charge)?.read_samples(
+                file.get_or_open_day_file_reader(&mut self.charge)?.read_samples(
                     location.to_file_location(),
                     self.range,
                     windows,
                     out,
                 )?;
-                self.decoded.charge_samples(out, previous_len)?;
+                self.decoded.charge_samples_to_memory_budget(out, previous_len)?;
             }
 
             let mut is_in_order = true;
             for open in &mut self.group.pages {
-                let Some(position) = open.page.position_of_slot(location.slot) else { continue };
+                let Some(position) = open.page.series_position_of_slot(location.slot) else { continue };
                 let previous_len = out.timestamps.len();
                 read_series_from_page(self.shard, location, open, position, range, out)?;
                 is_in_order &= is_appended_in_order(out, previous_len);
-                self.decoded.charge_samples(out, previous_len)?;
+                self.decoded.charge_samples_to_memory_budget(out, previous_len)?;
             }
-            for open in snapshot.into_iter().flat_map(SourceSnapshot::unsealed_tiles) {
+            for open in snapshot.into_iter().flat_map(SourceSnapshot::samples_of_unsealed_tiles) {
                 let previous_len = out.timestamps.len();
                 open.read_series(location.slot, &inclusive_range, out);
                 is_in_order &= is_appended_in_order(out, previous_len);
-                self.decoded.charge_samples(out, previous_len)?;
+                self.decoded.charge_samples_to_memory_budget(out, previous_len)?;
             }
             if is_in_order {
                 return Ok(());
@@ -406,7 +433,7 @@ impl SampleReader<'_> {
             self.files.iter_mut().filter(|file| file.is_needed_by_query(range.after.saturating_add(1), None))
         {
             let mut part = SeriesData::default();
-            file.get_or_open_reader(&mut self.charge)?.read_samples(
+            file.get_or_open_day_file_reader(&mut self.charge)?.read_samples(
                 location.to_file_location(),
                 range,
                 None,
@@ -415,22 +442,22 @@ impl SampleReader<'_> {
             for (_, range) in tombstones.iter().filter(|(index, _)| file.file.record.sequence < *index) {
                 remove_samples_in_range(&mut part, *range);
             }
-            self.decoded.charge_samples(&part, 0)?;
+            self.decoded.charge_samples_to_memory_budget(&part, 0)?;
             // All other data for that day was written after the day file, so the file's samples
             // take precedence.
-            self.parts.push((Precedence::in_order(LogIndex(0)), part));
+            self.parts.push((Precedence::for_in_order_samples(LogIndex(0)), part));
         }
 
         for open in &mut self.group.pages {
-            let Some(position) = open.page.position_of_slot(location.slot) else { continue };
-            let meta = open.page.meta();
+            let Some(position) = open.page.series_position_of_slot(location.slot) else { continue };
+            let meta = open.page.page_metadata();
             let mut part = SeriesData::default();
             read_series_from_page(self.shard, location, open, position, range, &mut part)?;
             for (_, range) in tombstones.iter().filter(|(index, _)| meta.last_sequence.0 <= *index) {
                 remove_samples_in_range(&mut part, *range);
             }
-            self.decoded.charge_samples(&part, 0)?;
-            self.parts.push((meta.precedence(), part));
+            self.decoded.charge_samples_to_memory_budget(&part, 0)?;
+            self.parts.push((meta.duplicate_sample_precedence(), part));
         }
 
         if let Some(snapshot) = self.sources.get(&location.source) {
@@ -441,42 +468,42 @@ impl SampleReader<'_> {
                 for (_, range) in tombstones.iter().filter(|(index, _)| tile.sequence <= *index) {
                     remove_samples_in_range(&mut part, *range);
                 }
-                self.parts.push((tile.page_meta().precedence(), part));
+                self.parts.push((tile.page_meta().duplicate_sample_precedence(), part));
             }
 
-            if let Some(open) = snapshot.open_tile() {
+            if let Some(open) = snapshot.samples_of_open_tile() {
                 let mut part = SeriesData::default();
                 open.read_series(location.slot, &inclusive_range, &mut part);
-                self.parts.push((Precedence::in_order(LogIndex(u64::MAX)), part));
+                self.parts.push((Precedence::for_in_order_samples(LogIndex(u64::MAX)), part));
             }
 
             let mut part = SeriesData::default();
             for sample in snapshot
-                .out_of_order_samples_in_slot(location.slot)
+                .out_of_order_samples_of_series(location.slot)
                 .iter()
                 .filter(|s| inclusive_range.contains(&s.timestamp))
             {
-                sample.append_to(&mut part);
+                sample.append_to_series(&mut part);
             }
             // Out-of-order samples in memory arrived after those of every stored page.
-            self.parts.push((Precedence::out_of_order(LogIndex(u64::MAX)), part));
+            self.parts.push((Precedence::for_out_of_order_samples(LogIndex(u64::MAX)), part));
         }
 
-        merge_series_parts(&self.parts, out);
-        self.decoded.charge_samples(out, 0)
+        merge_samples_by_precedence(&self.parts, out);
+        self.decoded.charge_samples_to_memory_budget(out, 0)
     }
 
     /// Returns the bytes that a series takes in the pages and day files that overlap the range.
-    pub(super) fn stored_bytes(&mut self, location: SampleLocation) -> Result<u64, Failure> {
+    pub(super) fn series_stored_bytes(&mut self, location: SampleLocation) -> Result<u64, Failure> {
         self.load_page_group(location)?;
-        let in_pages = self
-            .group
-            .pages
-            .iter()
-            .filter_map(|open| open.page.iter_series().nth(open.page.position_of_slot(location.slot)?));
+        let in_pages = self.group.pages.iter().filter_map(|open| {
+            open.page.iter_series().nth(open.page.series_position_of_slot(location.slot)?)
+        });
         let mut bytes = in_pages.map(|series| series.bytes as u64).sum();
         for file in &mut self.files {
-            bytes += file.get_or_open_reader(&mut self.charge)?.stored_bytes(location.to_file_location())?;
+            bytes += file
+                .get_or_open_day_file_reader(&mut self.charge)?
+                .compressed_series_bytes(location.to_file_location())?;
         }
         Ok(bytes)
     }
@@ -484,8 +511,8 @@ impl SampleReader<'_> {
     /// Loads the page group that contains `location`: its in-memory and stored pages that overlap
     /// the queried range.
     fn load_page_group(&mut self, location: SampleLocation) -> Result<(), Failure> {
-        let group_key @ (source, group) = location.page_group();
-        let own_slot = slot_bit(location.slot);
+        let group_key @ (source, group) = location.storage_page_group_id();
+        let own_slot = series_slot_bitmask(location.slot);
         if self.group.loaded.is_some_and(|(open, slots)| open == group_key && slots & own_slot != 0) {
             return Ok(());
         }
@@ -496,32 +523,38 @@ impl SampleReader<'_> {
         self.group.spare_scratch.extend(self.group.pages.drain(..).rev().map(|open| open.scratch));
         let base = self.charge.bytes - self.group.bytes;
         self.group.bytes = 0;
-        self.charge.set_charged_bytes(base, 0)?;
+        self.charge.set_bytes_charged_to_budget(base, 0)?;
 
         for day in &self.days {
-            self.stored.visit_pages((*day, group_key), slots, self.range, &self.charge.budget, |page| {
-                self.group.bytes += page.bytes().len() as u64;
-                self.group.add_page(Arc::clone(page));
-            })?;
+            self.stored.visit_stored_pages_in_range(
+                (*day, group_key),
+                slots,
+                self.range,
+                &self.charge.budget,
+                |page| {
+                    self.group.bytes += page.bytes().len() as u64;
+                    self.group.add_page(Arc::clone(page));
+                },
+            )?;
         }
 
         if let Some(snapshot) = self.sources.get_mut(&source) {
             if snapshot.out_of_order.is_some() || snapshot.extras.is_some() {
-                self.charge.budget.check_may_block()?;
+                self.charge.budget.fail_if_blocking_is_forbidden()?;
             }
             snapshot.sort_out_of_order_samples();
             for (_, page) in snapshot.sealed.iter().filter(|(page_group, _)| *page_group == group) {
                 self.group.add_page(
-                    page.get_or_open()
+                    page.get_or_open_page_reader()
                         .map_err(|e| self.shard.report_corruption("page in memory", e.to_string()))?,
                 );
             }
         }
 
         self.group.pages.sort_by_key(|open| {
-            (open.page.meta().is_out_of_order, open.page.min_time(), open.page.max_time())
+            (open.page.page_metadata().is_out_of_order, open.page.min_time(), open.page.max_time())
         });
-        self.charge.set_charged_bytes(base, self.group.bytes)?;
+        self.charge.set_bytes_charged_to_budget(base, self.group.bytes)?;
         self.group.loaded = Some((group_key, slots));
         Ok(())
     }

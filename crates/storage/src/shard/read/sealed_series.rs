@@ -13,14 +13,14 @@ use roaring::RoaringBitmap;
 use super::selection::{
     SampleLocation, SelectedSeries, corrupt_index_failure, is_day_within_range, may_have_deleted_samples,
 };
-use crate::codec::put_bytes;
+use crate::codec::put_length_prefixed_bytes;
 use crate::day_file::DayFile;
 use crate::head::Tombstone;
 use crate::index::SeriesIndex as _;
 use crate::shard::Shard;
 use crate::shard::day_index::DayIndex;
 
-/// A set of selected series, deduplicated by source and slot.
+/// A set of selected series, deduplicated by their scrape source and their index (slot) in it.
 #[derive(Default)]
 struct SeriesUnion {
     series: Vec<SelectedSeries>,
@@ -37,15 +37,15 @@ impl SeriesUnion {
         (&mut self.series[position], is_new)
     }
 
-    /// Adds the series of `index` that match `request`. `has_samples` returns whether a ref is
-    /// certain to have samples in the range.
+    /// Adds the series of `index` that match `request`. `has_samples` returns whether the series
+    /// with a given reference is certain to have samples in the requested time range.
     fn add_matching_series(
         &mut self,
         index: &DayIndex,
         request: &SelectRequest,
         has_samples: impl Fn(u64) -> bool,
     ) -> Result<(), Failure> {
-        request.budget.check_may_continue()?;
+        request.budget.check_cancellation_and_limits()?;
         let ids =
             index.label_index().select_series(&request.matchers).map_err(|e| corrupt_index_failure(&e))?;
         if ids.is_empty() {
@@ -85,7 +85,7 @@ impl Shard {
         let mut union = SeriesUnion { series, positions };
         let has_no_deletions = |reference| !may_have_deleted_samples(tombstones, reference, range);
 
-        let (days_with_pages, mut files) = self.page_days_and_files(range);
+        let (days_with_pages, mut files) = self.days_with_pages_and_day_files(range);
         files.retain(|file| {
             is_day_within_range(file.day, range) && days_with_pages.binary_search(&file.day).is_err()
         });
@@ -102,7 +102,7 @@ impl Shard {
         }
 
         for day in days {
-            for index in self.day_indexes(day, tenant)? {
+            for index in self.label_indexes_of_day(day, tenant)? {
                 union.add_matching_series(&index, request, |reference| {
                     is_day_within_range(day, range) && has_no_deletions(reference)
                 })?;
@@ -120,9 +120,9 @@ impl Shard {
         let mut key = files.len().to_le_bytes().to_vec();
         files.iter().for_each(|file| file.record.id.encode_into(&mut key));
         for matcher in request.matchers.iter() {
-            key.push(matcher.op() as u8);
-            put_bytes(&mut key, matcher.name().as_bytes());
-            put_bytes(&mut key, matcher.value().as_bytes());
+            key.push(matcher.match_op() as u8);
+            put_length_prefixed_bytes(&mut key, matcher.name().as_bytes());
+            put_length_prefixed_bytes(&mut key, matcher.value().as_bytes());
         }
         // The tenant stays outside the hash, so that a hash collision cannot return another
         // tenant's series.

@@ -1,5 +1,6 @@
 //! Implements `SeriesSource` for a shard. A select finds series in the label indexes and visits
-//! them in order of source and slot, so each page and each block of a day file is fetched once.
+//! them in storage order (by target, then by slot within the target), so each page and each block
+//! of a day file is fetched once.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use model::{Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, Stri
 
 use super::samples::{MemoryCharge, SampleReader};
 use super::selection::{SelectedSeries, clip_to_retention};
-use crate::page::{Precedence, merge_series_parts};
+use crate::page::{Precedence, merge_samples_by_precedence};
 use crate::shard::Shard;
 
 /// A view of a shard for queries.
@@ -21,31 +22,31 @@ pub(in crate::shard) struct Reader(pub(in crate::shard) Arc<Shard>);
 
 impl SeriesSource for Reader {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.select_projected(request, &Projection::default())
+        self.select_with_projection(request, &Projection::default())
     }
 
-    fn select_projected<'a>(
+    fn select_with_projection<'a>(
         &'a self,
         request: &SelectRequest,
         projection: &Projection,
     ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let _selection = self.0.begin_selection(request)?;
+        let _selection = self.0.lock_for_series_selection(request)?;
         let mut selected = self.0.select_series(request, None, projection)?;
         let selected_bytes: u64 =
             selected.iter().map(|p| (p.labels.as_bytes().len() + size_of::<SelectedSeries>()) as u64).sum();
         let charge = MemoryCharge::new(&request.budget, selected_bytes)?;
 
-        // A database cursor costs more than most small selects, and many shards have no match or
-        // only need the newest samples from the head.
+        // Open a database cursor only if needed: it costs more than most small selects, and many
+        // shards have no match or only need the newest samples from the head.
         let mut samples = None;
         if selected.iter().any(|series| series.newest.is_none()) {
-            request.budget.check_after_series(selected.len())?;
+            request.budget.check_cancellation_and_limits_after_series(selected.len())?;
             selected.sort_unstable_by_key(|series| series.location);
-            request.budget.check_after_series(selected.len())?;
+            request.budget.check_cancellation_and_limits_after_series(selected.len())?;
             let locations = selected
                 .iter()
                 .filter(|series| series.newest.is_none())
-                .flat_map(SelectedSeries::all_locations);
+                .flat_map(SelectedSeries::all_sample_locations);
             samples = Some(self.0.sample_reader(
                 locations.copied(),
                 request,
@@ -67,11 +68,11 @@ impl SeriesSource for Reader {
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        self.0.series_with_data(request, limit)
+        self.0.labels_of_series_with_samples(request, limit)
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Terms::Names.collect_sorted(self, request, limit).map(|names| Vec::from(&names))
+        Terms::Names.collect_sorted_names_or_values(self, request, limit).map(|names| Vec::from(&names))
     }
 
     fn label_values(
@@ -80,14 +81,20 @@ impl SeriesSource for Reader {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        Terms::ValuesOf(name).collect_sorted(self, request, limit).map(|values| Vec::from(&values))
+        Terms::ValuesOf(name)
+            .collect_sorted_names_or_values(self, request, limit)
+            .map(|values| Vec::from(&values))
     }
 
-    fn charge_label_lookup(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
-        self.0.announce_label_query_cost(request, terms)
+    fn charge_label_lookup_to_budget(
+        &self,
+        request: &SelectRequest,
+        terms: Terms<'_>,
+    ) -> Result<(), Failure> {
+        self.0.charge_label_query_to_budget(request, terms)
     }
 
-    fn add_label_terms(
+    fn add_label_names_or_values(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
@@ -98,18 +105,20 @@ impl SeriesSource for Reader {
     }
 
     fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
-        self.0.label_digest(request)
+        self.0.compute_indexed_labels_digest(request)
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
         let _selection = self.0.selection_lock.read();
         let (exemplars_by_ref, bytes) = {
-            let state = self.0.readable_state()?;
+            let state = self.0.lock_state_unless_reads_blocked()?;
             let head = &state.head;
             let Some(tenant) = head.find_tenant(request.tenant.as_str()) else { return Ok(Vec::new()) };
             let mut exemplars_by_ref: HashMap<u64, Vec<Exemplar>> = HashMap::new();
             let mut bytes = 0;
-            for numbered in head.exemplars.visible_in_range(tenant, clip_to_retention(head, request.range)) {
+            for numbered in
+                head.exemplars.visible_exemplars_in_range(tenant, clip_to_retention(head, request.range))
+            {
                 bytes += (size_of::<Exemplar>() + numbered.exemplar.labels.as_bytes().len()) as u64;
                 exemplars_by_ref.entry(numbered.series_ref).or_default().push(numbered.exemplar.clone());
             }
@@ -117,7 +126,7 @@ impl SeriesSource for Reader {
         };
 
         let _charge = MemoryCharge::new(&request.budget, bytes)?;
-        request.budget.check_may_continue()?;
+        request.budget.check_cancellation_and_limits()?;
         // An exemplar may be newer than the newest sample of its series.
         let selected = self.0.select_series(
             request,
@@ -128,8 +137,9 @@ impl SeriesSource for Reader {
         let mut result: Vec<SeriesExemplars> = selected
             .into_iter()
             .map(|series| {
-                let found =
-                    series.all_locations().filter_map(|location| exemplars_by_ref.get(&location.reference));
+                let found = series
+                    .all_sample_locations()
+                    .filter_map(|location| exemplars_by_ref.get(&location.reference));
                 let mut exemplars: Vec<Exemplar> = found.flatten().cloned().collect();
                 exemplars.sort_by_key(|e| e.timestamp);
                 SeriesExemplars { labels: series.labels, exemplars }
@@ -140,12 +150,12 @@ impl SeriesSource for Reader {
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        let state = self.0.readable_state()?;
+        let state = self.0.lock_state_unless_reads_blocked()?;
         let head = &state.head;
         let Some(tenant) = head.find_tenant(tenant.as_str()) else { return Ok(Vec::new()) };
         Ok(match family {
-            Some(family) => head.metadata.family_entries(tenant, family).to_vec(),
-            None => head.metadata.tenant_entries(tenant).cloned().collect(),
+            Some(family) => head.metadata.metadata_of_metric_family(tenant, family).to_vec(),
+            None => head.metadata.metadata_of_tenant(tenant).cloned().collect(),
         })
     }
 }
@@ -168,11 +178,11 @@ impl SeriesIter for SelectedSeriesIter<'_> {
         let Some(series) = self.selected.next() else {
             // Fail if the shard became unreadable during the select, because the data already
             // returned may be wrong.
-            drop(self.shard.readable_state()?);
+            drop(self.shard.lock_state_unless_reads_blocked()?);
             return Ok(false);
         };
 
-        self.charge.budget.check_may_continue()?;
+        self.charge.budget.check_cancellation_and_limits()?;
         let (Some(samples), None) = (&mut self.samples, series.newest) else {
             out.timestamps.extend(series.newest.map(|(timestamp, _)| timestamp));
             out.values.extend(series.newest.map(|(_, value)| value));
@@ -190,18 +200,18 @@ impl SeriesIter for SelectedSeriesIter<'_> {
         }
 
         if !series.extra_locations.is_empty() {
-            let mut parts = vec![(Precedence::in_order(LogIndex(0)), std::mem::take(out))];
+            let mut parts = vec![(Precedence::for_in_order_samples(LogIndex(0)), std::mem::take(out))];
             for (rank, location) in (1..).zip(&series.extra_locations) {
                 let mut part = SeriesData::default();
                 samples.read_samples(*location, series.floor, None, &mut part)?;
-                parts.push((Precedence::in_order(LogIndex(rank)), part));
+                parts.push((Precedence::for_in_order_samples(LogIndex(rank)), part));
             }
-            merge_series_parts(&parts, out);
+            merge_samples_by_precedence(&parts, out);
         }
 
-        self.charge.budget.charge_inline_work(out.timestamps.len() as u64)?;
+        self.charge.budget.charge_shared_thread_work(out.timestamps.len() as u64)?;
         if !out.histograms.is_empty() {
-            self.charge.budget.check_may_block()?;
+            self.charge.budget.fail_if_blocking_is_forbidden()?;
             set_reset_hints(out);
         }
         out.labels = series.labels;
@@ -210,7 +220,7 @@ impl SeriesIter for SelectedSeriesIter<'_> {
 }
 
 /// Sets the counter reset hint of each histogram from the sample before it
-/// ([`Histogram::reset_hint_after`]). The first sample has no predecessor here, so its hint relies on
+/// ([`Histogram::derive_counter_reset_hint`]). The first sample has no predecessor here, so its hint relies on
 /// what was known when it was stored.
 fn set_reset_hints(out: &mut SeriesData) {
     let mut previous: Option<(u32, Arc<Histogram>)> = None;
@@ -218,7 +228,7 @@ fn set_reset_hints(out: &mut SeriesData) {
         let before = previous.take().filter(|(at, _)| at + 1 == *row);
         let hint = match histogram.reset_hint {
             ResetHint::NotReset if *row == 0 => ResetHint::NotReset,
-            _ => histogram.reset_hint_after(before.as_ref().map(|(_, before)| &**before)),
+            _ => histogram.derive_counter_reset_hint(before.as_ref().map(|(_, before)| &**before)),
         };
         if histogram.reset_hint != hint {
             Arc::make_mut(histogram).reset_hint = hint;

@@ -22,7 +22,8 @@ use crate::shard::{SERIES_PER_LOCK, Shard};
 /// up that attempt early.
 const SERIES_LOOKUP_COST: u64 = 192;
 
-/// The source, slot and ref under which the samples of a series are stored.
+/// Where the samples of a series are stored: its source (target), its slot (index in the source)
+/// and its series ref.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::shard) struct SampleLocation {
     pub(in crate::shard) source: u32,
@@ -32,8 +33,8 @@ pub(in crate::shard) struct SampleLocation {
 
 impl SampleLocation {
     #[inline]
-    fn from_head(head: &Head, sid: u32) -> Self {
-        let (source, slot) = head.series.source_and_slot(sid);
+    fn from_head_series(head: &Head, sid: u32) -> Self {
+        let (source, slot) = head.series.series_location_in_head(sid);
         Self { source, slot, reference: head.series.series_ref(sid) }
     }
 
@@ -41,7 +42,7 @@ impl SampleLocation {
         (self.source, self.slot, self.reference)
     }
 
-    pub(in crate::shard) fn page_group(&self) -> (u32, u32) {
+    pub(in crate::shard) fn storage_page_group_id(&self) -> (u32, u32) {
         (self.source, self.slot / MAX_SERIES as u32)
     }
 }
@@ -85,7 +86,7 @@ impl SelectedSeries {
         floor <= range.until
     }
 
-    pub(in crate::shard) fn all_locations(&self) -> impl Iterator<Item = &SampleLocation> {
+    pub(in crate::shard) fn all_sample_locations(&self) -> impl Iterator<Item = &SampleLocation> {
         std::iter::once(&self.location).chain(&self.extra_locations)
     }
 }
@@ -100,20 +101,22 @@ pub(in crate::shard) enum Presence {
 
 /// Returns the location of each head series and whether it has samples in `range`. Works in two
 /// passes over all series, so that their CPU cache misses overlap.
-pub(in crate::shard) fn locate_series(
+pub(in crate::shard) fn locate_head_series_samples(
     head: &Head,
     sids: impl Iterator<Item = u32>,
     range: TimeRange,
 ) -> Vec<(SampleLocation, Presence)> {
     let mut located: Vec<_> =
-        sids.map(|sid| (SampleLocation::from_head(head, sid), Presence::Unknown)).collect();
-    located.iter_mut().for_each(|(location, presence)| *presence = presence_in_range(head, *location, range));
+        sids.map(|sid| (SampleLocation::from_head_series(head, sid), Presence::Unknown)).collect();
+    located
+        .iter_mut()
+        .for_each(|(location, presence)| *presence = sample_presence_in_range(head, *location, range));
     located
 }
 
 /// Returns whether a head series has samples in `range`, not counting staleness markers.
 #[inline]
-pub(super) fn presence_in_range(
+pub(super) fn sample_presence_in_range(
     head: &Head,
     SampleLocation { source, slot, .. }: SampleLocation,
     range: TimeRange,
@@ -153,7 +156,7 @@ pub(in crate::shard) fn ranges_overlap(a: TimeRange, b: TimeRange) -> bool {
 /// Returns the time range of a day.
 pub(in crate::shard) fn day_range(day: i64) -> TimeRange {
     let first = day.saturating_mul(DAY_MS);
-    TimeRange::closed(first, first.saturating_add(DAY_MS - 1))
+    TimeRange::from_inclusive_bounds(first, first.saturating_add(DAY_MS - 1))
 }
 
 /// Returns whether all of `day` lies within `range`.
@@ -206,18 +209,18 @@ impl Shard {
     ) -> Result<Vec<u64>, StorageError> {
         let _selection = self.selection_lock.read();
         let corrupt = |e: IndexError| self.report_corruption("label index", e.to_string());
-        let Some((tenant, index)) = self.state.read().head.tenant_index(tenant) else {
+        let Some((tenant, index)) = self.state.read().head.tenant_label_index(tenant) else {
             return Ok(Vec::new());
         };
 
-        let found = find(&*index.read()).map_err(corrupt)?;
+        let found = find(&*index.read_lock_index()).map_err(corrupt)?;
         let mut refs: Vec<u64> = {
             let series = &self.state.read().head.series;
             found.iter().map(|sid| series.series_ref(sid)).collect()
         };
 
         for day in self.indexed_days(range) {
-            for sealed in self.day_indexes(day, tenant)? {
+            for sealed in self.label_indexes_of_day(day, tenant)? {
                 let found = find(sealed.label_index()).map_err(corrupt)?;
                 refs.extend(sealed.series_locations(found)?.into_iter().map(|(.., reference)| reference));
             }
@@ -231,21 +234,22 @@ impl Shard {
     /// Takes `selection_lock` for reading. If the selection may be slow even for few series, first
     /// announces blocking work to the query's budget, which ends an attempt to run the query
     /// inline.
-    pub(in crate::shard) fn begin_selection(
+    pub(in crate::shard) fn lock_for_series_selection(
         &self,
         request: &SelectRequest,
     ) -> Result<RwLockReadGuard<'_, ()>, Failure> {
         // Only an equality matcher on a non-empty value is cheap; any other may have to scan all
         // values of its label.
-        let is_one_posting = |matcher: &Matcher| matcher.op() == MatchOp::Equal && !matcher.matches_empty();
+        let is_one_posting =
+            |matcher: &Matcher| matcher.match_op() == MatchOp::Equal && !matcher.matches_empty();
         let is_quick = || {
             request.matchers.iter().all(is_one_posting)
                 && !self.selection_lock.is_locked_exclusive()
                 && !self.state.is_locked_exclusive()
                 && self.indexed_days(request.range).is_empty()
         };
-        if request.budget.is_inline() && !is_quick() {
-            request.budget.check_may_block()?;
+        if request.budget.is_on_shared_thread() && !is_quick() {
+            request.budget.fail_if_blocking_is_forbidden()?;
         }
         Ok(self.selection_lock.read())
     }
@@ -261,8 +265,8 @@ impl Shard {
         projection: &Projection,
     ) -> Result<Vec<SelectedSeries>, Failure> {
         let ((tenant, index), range, allowed_ids, tombstones, floors) = {
-            let head = &self.readable_state()?.head;
-            let Some(found) = head.tenant_index(&request.tenant) else { return Ok(Vec::new()) };
+            let head = &self.lock_state_unless_reads_blocked()?.head;
+            let Some(found) = head.tenant_label_index(&request.tenant) else { return Ok(Vec::new()) };
             let allowed_ids: Option<RoaringBitmap> = refs.map(|refs| {
                 refs.iter().filter_map(|reference| head.series.find_any_by_ref(*reference)).collect()
             });
@@ -276,13 +280,13 @@ impl Shard {
         };
 
         let mut ids = index
-            .read_with_budget(&request.budget)?
+            .read_lock_index_with_query_budget(&request.budget)?
             .select_series(&request.matchers)
             .map_err(|e| corrupt_index_failure(&e))?;
         if let Some(allowed_ids) = allowed_ids {
             ids &= allowed_ids;
         }
-        request.budget.charge_inline_work(SERIES_LOOKUP_COST * ids.len())?;
+        request.budget.charge_shared_thread_work(SERIES_LOOKUP_COST * ids.len())?;
 
         let days = self.indexed_days(range);
         let has_floors = floors.highest_retention_floor(&request.tenant) > range.after.saturating_add(1);
@@ -292,12 +296,12 @@ impl Shard {
         let mut found = Vec::with_capacity(selected.capacity().min(SERIES_PER_LOCK));
         let mut may_have_duplicates = false;
         for chunk in series_id_chunks(&ids) {
-            request.budget.check_after_series(chunk.len())?;
+            request.budget.check_cancellation_and_limits_after_series(chunk.len())?;
             found.clear();
             {
-                let head = &self.readable_state()?.head;
+                let head = &self.lock_state_unless_reads_blocked()?.head;
                 for (&sid, (location, presence)) in
-                    chunk.iter().zip(locate_series(head, chunk.iter().copied(), range))
+                    chunk.iter().zip(locate_head_series_samples(head, chunk.iter().copied(), range))
                 {
                     let presence = if refs.is_some() { Presence::Unknown } else { presence };
                     if presence != Presence::None {
@@ -318,7 +322,7 @@ impl Shard {
                 return self.select_series(request, refs, &Projection { labels: None, ..*projection });
             }
 
-            let index = index.read_with_budget(&request.budget)?;
+            let index = index.read_lock_index_with_query_budget(&request.budget)?;
             index.prefetch_label_pairs(found.iter().map(|(sid, ..)| *sid));
             let mut labels_of = index.label_reader(names);
             selected.extend(found.iter().map(|&(sid, location, has_sample, newest)| {

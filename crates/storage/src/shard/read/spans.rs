@@ -11,12 +11,12 @@ use parking_lot::RwLock;
 
 use crate::shard::keys::PageKey;
 
-/// The maximum number of page time spans tracked per source and day. A day of scrapes every 15 s
-/// has about 25.
+/// The maximum number of page time spans tracked per source (the series of one target) and day. A
+/// day of scrapes every 15 s has about 25.
 const MAX_SPANS: usize = 64;
 
-/// The time spans that a shard's pages cover, by day and source. They always cover at least the
-/// pages in the database.
+/// The time spans that a shard's pages cover, by day and source (the series of one target). They
+/// always cover at least the pages in the database.
 #[derive(Debug)]
 pub(in crate::shard) struct Spans(RwLock<SpanTable>);
 
@@ -25,8 +25,8 @@ struct SpanTable {
     /// The days whose page time spans are not fully known, so that reads must start at their first
     /// page.
     unknown_days: BTreeSet<i64>,
-    /// The `(oldest, newest)` timestamps of the spans of each day and source, ascending in both
-    /// values. Every page lies within one span.
+    /// The `(oldest, newest)` timestamps of the page time spans of each day and source (the series
+    /// of one target), ascending in both values. Every page lies within one span.
     spans: HashMap<(i64, u32), Vec<(i64, i64)>>,
 }
 
@@ -41,33 +41,37 @@ pub(in crate::shard) struct ScanStart {
 }
 
 impl Spans {
-    /// Creates an empty span table for a database that already has pages on `days`. The spans of
-    /// those days count as unknown.
+    /// Creates an empty table of page time spans for a database that already has pages on `days`.
+    /// The spans of those days count as unknown.
     pub(in crate::shard) fn new(days: impl IntoIterator<Item = i64>) -> Self {
         Self(RwLock::new(SpanTable { unknown_days: days.into_iter().collect(), spans: HashMap::new() }))
     }
 
     /// Records the time span that a page covers. Must be called before the page is written.
-    pub(in crate::shard) fn add_page(&self, page: &PageKey) {
+    pub(in crate::shard) fn record_page_time_span(&self, page: &PageKey) {
         let table = &mut *self.0.write();
-        insert_span(table.spans.entry((page.day, page.source)).or_default(), (page.min_time, page.max_time));
+        insert_time_span(
+            table.spans.entry((page.day, page.source)).or_default(),
+            (page.min_time, page.max_time),
+        );
     }
 
     /// Records that the time spans of all pages of `day` are known, so that reads may skip pages.
-    pub(in crate::shard) fn mark_day_complete(&self, day: i64) {
+    pub(in crate::shard) fn mark_day_time_spans_known(&self, day: i64) {
         self.0.write().unknown_days.remove(&day);
     }
 
-    /// Drops the spans of `day`, so that reads start at its first page.
-    pub(in crate::shard) fn clear_day_spans(&self, day: i64) {
+    /// Forgets which time spans the pages of `day` cover, so that reads start at the day's first
+    /// page.
+    pub(in crate::shard) fn clear_day_time_spans(&self, day: i64) {
         let table = &mut *self.0.write();
         table.unknown_days.insert(day);
         table.spans.retain(|(span_day, _), _| *span_day != day);
     }
 
-    /// Returns where to start reading a source's pages of `day` to find the samples newer than
-    /// `after` (ms).
-    pub(in crate::shard) fn scan_start(&self, day: i64, source: u32, after: i64) -> ScanStart {
+    /// Returns where to start reading the pages of one target's series (`source`) on `day` to find
+    /// the samples newer than `after` (ms).
+    pub(in crate::shard) fn find_page_scan_start(&self, day: i64, source: u32, after: i64) -> ScanStart {
         let table = self.0.read();
         if table.unknown_days.contains(&day) {
             return ScanStart { min_time: Some(i64::MIN), skipped_until: i64::MIN };
@@ -81,7 +85,7 @@ impl Spans {
     }
 }
 
-fn insert_span(spans: &mut Vec<(i64, i64)>, (oldest, newest): (i64, i64)) {
+fn insert_time_span(spans: &mut Vec<(i64, i64)>, (oldest, newest): (i64, i64)) {
     if spans[..spans.partition_point(|span| span.0 <= oldest)].last().is_some_and(|span| span.1 >= newest) {
         return;
     }
@@ -124,8 +128,8 @@ mod tests {
             after in -1i64..2100,
         ) {
             let spans = Spans::new([]);
-            pages.iter().for_each(|(oldest, length)| spans.add_page(&page_key(*oldest, oldest + length)));
-            let ScanStart { min_time, skipped_until } = spans.scan_start(1, 7, after);
+            pages.iter().for_each(|(oldest, length)| spans.record_page_time_span(&page_key(*oldest, oldest + length)));
+            let ScanStart { min_time, skipped_until } = spans.find_page_scan_start(1, 7, after);
             let is_skipped = |(oldest, _): &&(i64, i64)| min_time.is_none_or(|first| *oldest < first);
             prop_assert!(skipped_until <= after);
             prop_assert!(pages.iter().filter(is_skipped).all(|(oldest, length)| oldest + length <= skipped_until));
@@ -138,14 +142,14 @@ mod tests {
     }
 
     #[test]
-    fn day_with_incomplete_spans_is_read_from_its_first_page() {
+    fn day_with_unknown_page_time_spans_is_read_from_its_first_page() {
         let spans = Spans::new([1]);
-        [page_key(0, 9), page_key(10, 19)].iter().for_each(|page| spans.add_page(page));
-        assert_eq!(spans.scan_start(1, 7, 15).min_time, Some(i64::MIN));
-        spans.mark_day_complete(1);
-        assert_eq!(spans.scan_start(1, 7, 15), ScanStart { min_time: Some(10), skipped_until: 9 });
-        spans.clear_day_spans(1);
-        assert_eq!(spans.scan_start(1, 7, 15).min_time, Some(i64::MIN));
+        [page_key(0, 9), page_key(10, 19)].iter().for_each(|page| spans.record_page_time_span(page));
+        assert_eq!(spans.find_page_scan_start(1, 7, 15).min_time, Some(i64::MIN));
+        spans.mark_day_time_spans_known(1);
+        assert_eq!(spans.find_page_scan_start(1, 7, 15), ScanStart { min_time: Some(10), skipped_until: 9 });
+        spans.clear_day_time_spans(1);
+        assert_eq!(spans.find_page_scan_start(1, 7, 15).min_time, Some(i64::MIN));
         assert!(spans.0.read().spans.is_empty());
     }
 }

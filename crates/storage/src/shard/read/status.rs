@@ -1,4 +1,5 @@
-//! A shard's part of the TSDB status: its label pairs, its chunks in memory, its oldest and newest sample.
+//! One shard's contribution to the TSDB status: its label pairs, its chunks in memory, its oldest
+//! and newest sample.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::shard::Shard;
 use crate::shard::keys::{self, PageKey};
 use crate::status::{Totals, encode_shard_status};
 
-/// The number of sources processed per lock acquisition.
+/// The number of scrape sources (the series of one target) that are read per lock acquisition.
 const SOURCES_PER_LOCK: usize = 64;
 
 /// Caches each tenant's first day on disk and its oldest sample on that day. Finding the sample
@@ -38,7 +39,7 @@ impl Shard {
             let sources = |tenant_number| {
                 head.sources.iter_with_ids().filter(move |(_, source)| source.tenant == tenant_number)
             };
-            let found = head.tenant_index(tenant).map(|(tenant_number, index)| {
+            let found = head.tenant_label_index(tenant).map(|(tenant_number, index)| {
                 (tenant_number, index, sources(tenant_number).map(|(id, _)| id).collect::<Vec<_>>())
             });
             (found, head.floor)
@@ -68,14 +69,14 @@ impl Shard {
 
         let _selection = self.selection_lock.read();
         let deleted = self.fully_deleted_series().into_iter().nth(tenant_number as usize).unwrap_or_default();
-        let index = index.read();
+        let index = index.read_lock_index();
         totals.series = index.len().saturating_sub(deleted.len());
         totals.chunks += totals.series;
-        Ok(encode_shard_status(totals, index.series_counts_by_pair(&deleted)))
+        Ok(encode_shard_status(totals, index.series_counts_by_label_pair(&deleted)))
     }
 
-    /// Returns the oldest timestamp from `floor` on in the stored data of `sources`, or `i64::MAX`
-    /// if there is none.
+    /// Returns the oldest sample timestamp at or after `floor` that is stored on disk for the
+    /// scrape sources `sources`, or `i64::MAX` if there is none.
     fn oldest_timestamp_on_disk(
         &self,
         (tenant, tenant_number): (&TenantId, u32),
@@ -83,14 +84,14 @@ impl Shard {
         floor: i64,
     ) -> Result<i64, StorageError> {
         for day in self.stored_days().into_iter().filter(|day| *day >= day_of(floor)) {
-            let version = (day, self.days.last_change_index(day));
+            let version = (day, self.days.log_index_of_last_day_change(day));
             if let Some((cached_version, oldest)) = self.oldest_samples.0.lock().get(tenant)
                 && *cached_version == version
             {
                 return Ok(*oldest);
             }
 
-            let is_flushed = version.1 <= self.durable_mark().0.0;
+            let is_flushed = version.1 <= self.durable_raft_state().0.0;
             let in_pages = self.oldest_timestamp_in_day_pages(day, sources, floor)?;
             let in_file =
                 self.days.get(day).file.map(|file| file.min_time(tenant_number)).transpose()?.flatten();
@@ -106,8 +107,9 @@ impl Shard {
         Ok(i64::MAX)
     }
 
-    /// Returns the oldest timestamp at or after `floor` in the pages that `sources` (sorted
-    /// ascending) have on `day`. Uses only the keys of the first pages of each page group.
+    /// Returns the oldest sample timestamp at or after `floor` in the storage pages of `day` that
+    /// belong to the scrape sources `sources` (sorted ascending). Reads only the keys of the first
+    /// pages of each group of series.
     fn oldest_timestamp_in_day_pages(
         &self,
         day: i64,
@@ -115,21 +117,22 @@ impl Shard {
         floor: i64,
     ) -> Result<Option<i64>, StorageError> {
         let mut oldest: Option<i64> = None;
-        let mut cursor = self.kv.cursor(Family::Pages);
-        cursor.seek(&keys::day_prefix(day, self.id));
+        let mut cursor = self.kv.open_cursor(Family::Pages);
+        cursor.seek(&keys::shard_day_key_prefix(day, self.id));
         while oldest != Some(floor)
-            && let Some(page) = cursor.current_entry().and_then(|(key, _)| PageKey::decode(key))
+            && let Some(page) = cursor.current_key_and_value().and_then(|(key, _)| PageKey::decode(key))
             && (page.day, page.shard) == (day, self.id.0)
             && let Some(source) = sources.get(sources.partition_point(|id| *id < page.source))
         {
             if *source != page.source {
-                cursor.seek(&keys::group_prefix(day, self.id, *source, 0));
+                cursor.seek(&keys::slot_group_page_key_prefix(day, self.id, *source, 0));
             } else if page.max_time < floor {
-                cursor.advance();
+                cursor.move_to_next_key();
             } else {
                 oldest = Some(oldest.unwrap_or(i64::MAX).min(page.min_time.max(floor)));
-                // Skip to the group's out-of-order pages, or from those to the next group.
-                let group = keys::group_prefix(
+                // Skip to the out-of-order storage pages of this group of series, or from those to
+                // the next group.
+                let group = keys::slot_group_page_key_prefix(
                     day,
                     self.id,
                     page.source,
@@ -138,13 +141,13 @@ impl Shard {
                 cursor.seek(&keys::page_seek_key(&group, !page.is_out_of_order, i64::MIN));
             }
         }
-        cursor.check_status()?;
+        cursor.check_iteration_error()?;
         Ok(oldest)
     }
 }
 
-/// Extends the min and max time in `totals` to cover a source's in-memory samples at or after the
-/// retention `floor`.
+/// Extends the min and max time in `totals` to cover the in-memory samples of one scrape source
+/// that are at or after the retention cutoff `floor`.
 fn extend_time_range(source: &Source, floor: i64, totals: &mut Totals) {
     let tiles = source.tile.iter().chain(source.closed.iter().map(|closed| &closed.tile));
     let pages = source.sealed.iter().map(|page| (page.min_time, page.max_time));

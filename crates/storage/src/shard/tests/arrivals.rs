@@ -4,7 +4,7 @@
 use model::seam::ShardBatch;
 use model::{STALE_NAN_BITS, TimeRange};
 
-use super::{HISTOGRAM, Node, START, all_series_matchers, build_batch, series_labels};
+use super::{HISTOGRAM, Node, START, all_series_matchers, build_shard_write_batch, series_labels};
 use crate::head::arrivals::QUIET_MS;
 use crate::head::{DAY_MS, day_of};
 
@@ -15,16 +15,18 @@ const ENDED_TIMEOUT: i64 = 10 * MINUTE;
 const PAST: i64 = START - 30 * DAY_MS - DAY_MS / 2;
 
 fn import_sample(node: &mut Node, series: usize, timestamp: i64, bits: u64) {
-    let batch =
-        ShardBatch { ignores_window: true, ..build_batch(&[(series, vec![(timestamp, bits)])], None) };
+    let batch = ShardBatch {
+        ignores_window: true,
+        ..build_shard_write_batch(&[(series, vec![(timestamp, bits)])], None)
+    };
     assert!(node.write_batch(batch).rejected.is_empty());
 }
 
 /// Advances the time and evicts series as maintenance does. Returns the number of active series.
-fn advance_clock_and_evict(node: &mut Node, elapsed_ms: i64) -> usize {
+fn advance_clock_and_evict_series(node: &mut Node, elapsed_ms: i64) -> usize {
     node.now += elapsed_ms;
     loop {
-        let entry = node.shard.plan_evict_idle_and_ended(
+        let entry = node.shard.build_evict_idle_and_stale_series_entry(
             node.now - IDLE_TIMEOUT,
             node.now - ENDED_TIMEOUT,
             100,
@@ -33,14 +35,14 @@ fn advance_clock_and_evict(node: &mut Node, elapsed_ms: i64) -> usize {
         if entry.is_empty() {
             return node.shard.state.read().head.active_series_count();
         }
-        node.commit_entry(entry);
+        node.append_and_apply_log_entry(entry);
     }
 }
 
 /// Flushes and runs all pending maintenance. Returns whether the day that contains `PAST` is
 /// sealed.
-fn maintain_and_check_sealed(node: &mut Node) -> bool {
-    node.advance_clock();
+fn is_day_sealed_after_maintenance(node: &mut Node) -> bool {
+    node.advance_shard_clock();
     node.shard.flush().unwrap();
     while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
     node.shard.days.stored.read().get(&day_of(PAST)).is_some_and(|day| day.is_sealed)
@@ -53,13 +55,13 @@ fn imported_series_are_created_once_and_evicted_when_nothing_arrives() {
         import_sample(&mut node, 0, PAST + day * DAY_MS, 7);
         import_sample(&mut node, 1, PAST + day * DAY_MS, HISTOGRAM | 3);
         for _ in 0..70 {
-            assert_eq!(advance_clock_and_evict(&mut node, MINUTE), 2);
+            assert_eq!(advance_clock_and_evict_series(&mut node, MINUTE), 2);
         }
     }
 
     assert_eq!(node.shard.metrics.series_created.get(), 2);
-    assert_eq!(advance_clock_and_evict(&mut node, IDLE_TIMEOUT - 70 * MINUTE), 2);
-    assert_eq!(advance_clock_and_evict(&mut node, 1), 0);
+    assert_eq!(advance_clock_and_evict_series(&mut node, IDLE_TIMEOUT - 70 * MINUTE), 2);
+    assert_eq!(advance_clock_and_evict_series(&mut node, 1), 0);
     let expected: Vec<(i64, u64)> = (0..5).map(|day| (PAST + day * DAY_MS, 7)).collect();
     assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL)[&series_labels(0)], expected);
 }
@@ -71,39 +73,39 @@ fn eviction_timeout_of_imported_staleness_marker_starts_at_arrival() {
     import_sample(&mut node, 0, PAST + MINUTE, STALE_NAN_BITS);
     assert_eq!(
         (
-            advance_clock_and_evict(&mut node, ENDED_TIMEOUT),
+            advance_clock_and_evict_series(&mut node, ENDED_TIMEOUT),
             node.shard.count_ended_series(node.now - ENDED_TIMEOUT)
         ),
         (1, 0)
     );
     assert_eq!(node.shard.count_ended_series(node.now - ENDED_TIMEOUT + 1), 1);
-    assert_eq!(advance_clock_and_evict(&mut node, 1), 0);
+    assert_eq!(advance_clock_and_evict_series(&mut node, 1), 0);
 }
 
 #[test]
 fn import_does_not_delay_eviction_of_other_series_of_its_target() {
     let mut node = Node::new();
-    node.write_batch(build_batch(&[(0, vec![(START, 7)]), (1, vec![(START, 7)])], None));
+    node.write_batch(build_shard_write_batch(&[(0, vec![(START, 7)]), (1, vec![(START, 7)])], None));
     node.now += IDLE_TIMEOUT;
     import_sample(&mut node, 0, PAST, 7);
-    assert_eq!(advance_clock_and_evict(&mut node, 1), 1);
-    assert_eq!(advance_clock_and_evict(&mut node, IDLE_TIMEOUT), 0);
+    assert_eq!(advance_clock_and_evict_series(&mut node, 1), 1);
+    assert_eq!(advance_clock_and_evict_series(&mut node, IDLE_TIMEOUT), 0);
 }
 
 #[test]
-fn imported_series_is_evicted_early_once_import_is_two_days_ahead() {
+fn imported_series_is_evicted_early_once_samples_two_days_newer_are_imported() {
     let mut node = Node::new();
     import_sample(&mut node, 0, PAST, 7);
 
     // Series 0 may still get samples while the next day is being imported.
     for minute in 0..30 {
         import_sample(&mut node, 1, PAST + DAY_MS + minute, 7);
-        assert_eq!(advance_clock_and_evict(&mut node, MINUTE), 2);
+        assert_eq!(advance_clock_and_evict_series(&mut node, MINUTE), 2);
     }
     for minute in 1..=10 {
         import_sample(&mut node, 1, PAST + 2 * DAY_MS + minute, 7);
         assert_eq!(
-            advance_clock_and_evict(&mut node, MINUTE),
+            advance_clock_and_evict_series(&mut node, MINUTE),
             if minute < 10 { 2 } else { 1 },
             "minute {minute}"
         );
@@ -117,7 +119,7 @@ fn a_day_is_sealed_once_after_each_import() {
     let mut node = Node::new();
     // Write a current sample first. The imported samples are then out of order, so each flush moves
     // all of them out of memory.
-    node.write_batch(build_batch(&[(0, vec![(START, 7)])], None));
+    node.write_batch(build_shard_write_batch(&[(0, vec![(START, 7)])], None));
     let mut expected = Vec::new();
     for _ in ["a new day", "a reopened day"] {
         let compacted_before = node.shard.metrics.compacted_bytes.get();
@@ -126,7 +128,7 @@ fn a_day_is_sealed_once_after_each_import() {
             import_sample(&mut node, 0, timestamp, 7);
             expected.push((timestamp, 7));
             node.now += QUIET_MS - 1;
-            assert!(!maintain_and_check_sealed(&mut node));
+            assert!(!is_day_sealed_after_maintenance(&mut node));
         }
         assert_eq!(
             node.shard.metrics.compacted_bytes.get(),
@@ -135,11 +137,12 @@ fn a_day_is_sealed_once_after_each_import() {
         );
 
         node.now += 1;
-        assert!(maintain_and_check_sealed(&mut node));
+        assert!(is_day_sealed_after_maintenance(&mut node));
         assert!(node.shard.metrics.compacted_bytes.get() > compacted_before);
         node.crash_and_recover();
         assert_eq!(
-            node.query_samples(all_series_matchers(), TimeRange::closed(PAST, START - 1))[&series_labels(0)],
+            node.query_samples(all_series_matchers(), TimeRange::from_inclusive_bounds(PAST, START - 1))
+                [&series_labels(0)],
             expected
         );
     }
@@ -151,6 +154,6 @@ fn future_arrival_times_delay_neither_sealing_nor_eviction() {
     node.now += 100 * DAY_MS;
     import_sample(&mut node, 0, PAST, 7);
     node.now = START;
-    assert!(maintain_and_check_sealed(&mut node));
-    assert_eq!(advance_clock_and_evict(&mut node, MINUTE), 0);
+    assert!(is_day_sealed_after_maintenance(&mut node));
+    assert_eq!(advance_clock_and_evict_series(&mut node, MINUTE), 0);
 }

@@ -13,7 +13,7 @@ use crate::{StorageError, Store, StoreConfig};
 fn corruption_is_reported_and_never_served() {
     let mut node = Node::new();
     for k in 0..40 {
-        node.write_batch(build_batch(&[(0, vec![(START + k * 1000, k as u64)])], None));
+        node.write_batch(build_shard_write_batch(&[(0, vec![(START + k * 1000, k as u64)])], None));
     }
     node.shard.flush().unwrap();
 
@@ -41,26 +41,27 @@ fn corruption_is_reported_and_never_served() {
 
 #[test]
 fn salvage_quarantines_corrupt_records_and_the_shard_opens() {
-    use crate::salvage::salvage_kv;
+    use crate::salvage::salvage_key_value_store;
     let mut node = Node::new();
     for k in 0..40 {
-        node.write_batch(build_batch(
+        node.write_batch(build_shard_write_batch(
             &[(0, vec![(START + k * 1000, k as u64)]), (6, vec![(START + k * 1000, 1)])],
             None,
         ));
     }
     node.shard.flush().unwrap();
-    assert_eq!(salvage_kv(&*node.kv, true).unwrap().corrupt, []);
+    assert_eq!(salvage_key_value_store(&*node.kv, true).unwrap().corrupt, []);
 
-    // Corrupt the only page of source 0, and the record of source 1.
+    // Corrupt the only sample page of the first target (source 0), and the state record of the
+    // second (source 1).
     let page = node.kv.list_keys(Family::Pages).remove(0);
     node.kv.corrupt_value(Family::Pages, &page, |v| v[7] ^= 1);
     node.kv.corrupt_value(Family::State, &[0, 0, 0, 3, 1, 0, 0, 0, 1], |v| v[9] ^= 1);
     assert!(open_shard(&node.kv).is_err());
 
-    let report = salvage_kv(&*node.kv, false).unwrap();
+    let report = salvage_key_value_store(&*node.kv, false).unwrap();
     assert_eq!((report.corrupt.len(), report.corrupt.iter().any(|d| d.moved)), (3, false));
-    let report = salvage_kv(&*node.kv, true).unwrap();
+    let report = salvage_key_value_store(&*node.kv, true).unwrap();
     assert!(report.corrupt.iter().all(|d| d.moved), "{report:?}");
     assert_eq!(node.kv.list_keys(Family::Quarantine).len(), 3);
 
@@ -76,7 +77,7 @@ fn salvage_quarantines_corrupt_records_and_the_shard_opens() {
     // The shard cannot be restored without its mark (the stored Raft state), so a corrupt mark is
     // not quarantined and opening still fails.
     node.kv.corrupt_value(Family::State, &[0, 0, 0, 3, 0], |v| v[9] ^= 1);
-    assert!(!salvage_kv(&*node.kv, true).unwrap().corrupt[0].moved);
+    assert!(!salvage_key_value_store(&*node.kv, true).unwrap().corrupt[0].moved);
     assert!(open_shard(&node.kv).is_err());
 }
 
@@ -93,8 +94,8 @@ fn shard_on_rocksdb_survives_reopening() {
     for (i, shard) in shards.iter().enumerate() {
         shard.begin_term(1);
         for k in 0..100u64 {
-            let request = build_batch(&[(i, vec![(START + k as i64 * 15_000, k)])], None);
-            let plan = shard.plan_entry(&[Arc::new(request)], START + k as i64 * 15_000);
+            let request = build_shard_write_batch(&[(i, vec![(START + k as i64 * 15_000, k)])], None);
+            let plan = shard.plan_raft_write_entry(&[Arc::new(request)], START + k as i64 * 15_000);
             shard.apply_entry(LogIndex(k), &plan.entry, b"mark").unwrap();
         }
     }
@@ -110,7 +111,7 @@ fn shard_on_rocksdb_survives_reopening() {
     let (_store, shards) = open();
     assert_eq!(shards.each_ref().map(|s| s.state_hash()), hashes);
     for (i, shard) in shards.iter().enumerate() {
-        assert_eq!(shard.durable_mark(), (LogIndex(99), b"mark".to_vec()));
+        assert_eq!(shard.durable_raft_state(), (LogIndex(99), b"mark".to_vec()));
         let found = read_samples(&*shard.series_reader(), all_series_matchers(), TimeRange::ALL).unwrap();
         let samples: Vec<_> = (0..100).map(|k| (START + k * 15_000, k as u64)).collect();
         assert_eq!(found, BTreeMap::from([(series_labels(i), samples)]));
@@ -177,19 +178,19 @@ fn scrub_finds_corruption_in_a_file_whose_blocks_are_cached() {
     let shard = store.get_or_open_shard(ShardId(1), ReplicaId(1)).unwrap();
     shard.begin_term(1);
     let series: Vec<_> = (100..3100).map(|i| (i, vec![(START, i as u64 * 77_777_777)])).collect();
-    let plan = shard.plan_entry(&[Arc::new(build_batch(&series, None))], START);
+    let plan = shard.plan_raft_write_entry(&[Arc::new(build_shard_write_batch(&series, None))], START);
     shard.apply_entry(LogIndex(0), &plan.entry, b"mark").unwrap();
     shard.flush().unwrap();
     assert!(shard.verify_checksums(None, None, u64::MAX).is_ok());
 
     // Read all state records, which puts their blocks into the cache.
     let read_all = || {
-        let mut cursor = shard.kv.cursor(Family::State);
+        let mut cursor = shard.kv.open_cursor(Family::State);
         cursor.seek(&[]);
-        while cursor.current_entry().is_some() {
-            cursor.advance();
+        while cursor.current_key_and_value().is_some() {
+            cursor.move_to_next_key();
         }
-        cursor.check_status()
+        cursor.check_iteration_error()
     };
     read_all().unwrap();
 
@@ -241,7 +242,8 @@ fn salvage_skips_blocks_that_cannot_be_read() {
             let timestamp = START + k as i64 * 15_000;
             let series: Vec<_> =
                 (100..1100).map(|i| (i, vec![(timestamp, (i as u64 * 77_777_777) ^ (k << 30))])).collect();
-            let plan = shard.plan_entry(&[Arc::new(build_batch(&series, None))], timestamp);
+            let plan =
+                shard.plan_raft_write_entry(&[Arc::new(build_shard_write_batch(&series, None))], timestamp);
             shard.apply_entry(LogIndex(k), &plan.entry, b"mark").unwrap();
         }
         shard.flush().unwrap();

@@ -5,7 +5,7 @@ use model::Code;
 
 use super::*;
 use crate::kv::Faults;
-use crate::salvage::salvage_kv;
+use crate::salvage::salvage_key_value_store;
 use crate::transfer::Piece;
 use crate::{IncomingState, Subject};
 
@@ -19,14 +19,17 @@ fn node_with_unsealed_days(days: i64, step: usize) -> Node {
     let samples = |i| {
         (FIRST_DAY_START..FIRST_DAY_START + days * DAY_MS).step_by(step).map(|t| (t, value(i, t))).collect()
     };
-    node.write_batch(build_batch(&(0..SERIES).map(|i| (i, samples(i))).collect::<Vec<_>>(), None));
-    node.complete_past_days();
+    node.write_batch(build_shard_write_batch(
+        &(0..SERIES).map(|i| (i, samples(i))).collect::<Vec<_>>(),
+        None,
+    ));
+    node.make_past_days_sealable();
     node
 }
 
 fn node_with_day_files(days: i64, step: usize) -> Node {
     let node = node_with_unsealed_days(days, step);
-    node.run_maintenance();
+    node.run_all_shard_maintenance_steps();
     assert_eq!(node.day_file_names().len(), days as usize);
     node
 }
@@ -39,22 +42,26 @@ fn read_all_samples(node: &Node) -> BTreeMap<Labels, Vec<(i64, u64)>> {
 fn day_that_ended_during_downtime_triggers_flush_in_any_entry_order() {
     for is_retention_first in [false, true] {
         let mut node = Node { now: FIRST_DAY_START, ..Node::new() };
-        node.write_batch(build_batch(&[(1, vec![(FIRST_DAY_START, 7)])], None));
+        node.write_batch(build_shard_write_batch(&[(1, vec![(FIRST_DAY_START, 7)])], None));
         node.shard.flush().unwrap();
         node.now += 3 * DAY_MS;
         if is_retention_first {
-            node.commit_entry(node.shard.plan_retention_floor(FIRST_DAY_START - DAY_MS, node.now));
+            node.append_and_apply_log_entry(
+                node.shard.build_retention_floor_entry(FIRST_DAY_START - DAY_MS, node.now),
+            );
         }
-        node.commit_unless_empty(node.shard.plan_source_retirement(usize::MAX, node.now));
-        assert!(node.shard.flush_stats().is_urgent, "{is_retention_first}");
+        node.apply_log_entry_unless_empty(node.shard.build_retire_unused_targets_entry(usize::MAX, node.now));
+        assert!(node.shard.unflushed_data_stats().is_urgent, "{is_retention_first}");
     }
 }
 
 #[test]
 fn series_and_their_sizes_are_listed_from_pages_and_day_files() {
     let count_and_size = |node: &Node, day: i64| {
-        let range =
-            TimeRange::closed(FIRST_DAY_START + day * DAY_MS, FIRST_DAY_START + (day + 1) * DAY_MS - 1);
+        let range = TimeRange::from_inclusive_bounds(
+            FIRST_DAY_START + day * DAY_MS,
+            FIRST_DAY_START + (day + 1) * DAY_MS - 1,
+        );
         let request = SelectRequest {
             tenant: node.shard.tenants()[0].clone(),
             matchers: Vec::new(),
@@ -64,7 +71,7 @@ fn series_and_their_sizes_are_listed_from_pages_and_day_files() {
         let mut found = Vec::new();
         node.shard
             .visit_series(&request, &mut |table, row, bytes| {
-                bytes().map(|bytes| found.push((table.row_labels(row), bytes)))
+                bytes().map(|bytes| found.push((table.labels_from_numbers(row), bytes)))
             })
             .unwrap();
         found.sort();
@@ -99,25 +106,25 @@ fn power_cut_at_any_point_of_writing_a_day_file_loses_nothing() {
             assert!(changes < 100, "a file is written with few changes");
             let mut node = node_with_unsealed_days(1, 300_000);
             if is_rewrite {
-                node.run_maintenance();
-                node.write_batch(build_batch(&[(1, vec![(FIRST_DAY_START + 1, 7)])], None));
+                node.run_all_shard_maintenance_steps();
+                node.write_batch(build_shard_write_batch(&[(1, vec![(FIRST_DAY_START + 1, 7)])], None));
                 node.delete_metric("m2", TimeRange::ALL);
-                node.complete_past_days();
+                node.make_past_days_sealable();
             }
 
             let before = read_all_samples(&node);
-            node.kv.day_files.fail_after_changes(Some(changes));
+            node.kv.day_files.simulate_full_disk_after_changes(Some(changes));
             while node.shard.run_maintenance_step(0).is_ok_and(|progress| progress.has_more) {}
             let has_failed = node.kv.day_files().remove("none").is_err();
             assert_eq!(read_all_samples(&node), before, "after a failure at change {changes}");
 
             node.crash_and_recover();
-            node.kv.day_files.fail_after_changes(None);
+            node.kv.day_files.simulate_full_disk_after_changes(None);
             assert_eq!(read_all_samples(&node), before, "after a power cut at change {changes}");
 
-            node.seal_days();
+            node.write_past_days_to_day_files();
             assert_eq!(
-                (read_all_samples(&node), node.day_file_names().len(), node.shard.first_corruption()),
+                (read_all_samples(&node), node.day_file_names().len(), node.shard.first_corruption_message()),
                 (before, 1, None)
             );
             assert!(node.shard.is_fully_in_day_file(20_000));
@@ -137,17 +144,17 @@ fn replaced_day_file_is_kept_until_flush_and_last_reader_finish() {
     let mut running = reader.select(&request).unwrap();
 
     node.delete_metric("m0", TimeRange::ALL);
-    node.seal_days();
+    node.write_past_days_to_day_files();
     assert_eq!(node.day_file_names().len(), 2);
 
     let mut data = SeriesData::default();
     assert!(running.next_series(&mut data).unwrap() && data.timestamps.len() == 24);
     drop(running);
 
-    node.kv.set_faults(Faults { flush_fails: true, ..Faults::default() });
+    node.kv.set_injected_faults(Faults { flush_fails: true, ..Faults::default() });
     assert!(node.shard.run_maintenance_step(0).is_err() && node.day_file_names().len() == 2);
-    node.kv.set_faults(Faults::default());
-    node.run_maintenance();
+    node.kv.set_injected_faults(Faults::default());
+    node.run_all_shard_maintenance_steps();
     assert_eq!(node.day_file_names().len(), 1);
 }
 
@@ -156,11 +163,11 @@ fn without_disk_space_a_day_is_sealed_in_pages_and_converted_later() {
     let node = node_with_unsealed_days(2, 3_600_000);
     let before = read_all_samples(&node);
     node.shard.compaction.space.available.store(100, Ordering::Relaxed);
-    node.run_maintenance();
+    node.run_all_shard_maintenance_steps();
     assert_eq!((node.day_file_names().len(), node.shard.metrics.day_file_failures.get()), (0, 2));
     assert!(node.shard.days.unsealed_days().is_empty());
     node.shard.compaction.space.available.store(u64::MAX, Ordering::Relaxed);
-    (0..1000).for_each(|_| node.run_maintenance());
+    (0..1000).for_each(|_| node.run_all_shard_maintenance_steps());
     assert_eq!(
         (node.day_file_names().len(), node.kv.list_keys(Family::Index).len(), read_all_samples(&node)),
         (2, 2, before)
@@ -172,7 +179,10 @@ fn deletion_rewrites_only_the_affected_days() {
     let mut node = node_with_day_files(5, 3_600_000);
     node.write_batch(float_batch([("recent".into(), "a".into(), vec![(node.now, 1.0)])]));
     node.delete_metric("recent", TimeRange::ALL);
-    node.delete_metric("m1", TimeRange::closed(FIRST_DAY_START + DAY_MS, FIRST_DAY_START + DAY_MS + 1));
+    node.delete_metric(
+        "m1",
+        TimeRange::from_inclusive_bounds(FIRST_DAY_START + DAY_MS, FIRST_DAY_START + DAY_MS + 1),
+    );
     let before = read_all_samples(&node);
     node.shard.flush().unwrap();
     assert_eq!(node.shard.purge_deleted_samples().unwrap().deletions, 2);
@@ -201,7 +211,7 @@ fn cold_query_reads_mostly_its_own_metric_and_charges_the_memory_budget() {
                 metrics.clone().map(|m| (format!("m{m}"), target.to_string(), samples(m * 100 + target))),
             ));
         }
-        node.seal_days();
+        node.write_past_days_to_day_files();
         node
     };
 
@@ -217,7 +227,7 @@ fn cold_query_reads_mostly_its_own_metric_and_charges_the_memory_budget() {
     );
 
     let without_samples = SelectRequest {
-        range: TimeRange::closed(FIRST_DAY_START, FIRST_DAY_START + 5),
+        range: TimeRange::from_inclusive_bounds(FIRST_DAY_START, FIRST_DAY_START + 5),
         budget: QueryBudget::unlimited(),
         ..request.clone()
     };
@@ -240,8 +250,12 @@ fn cached_selector_matches_follow_day_file_rewrites() {
 
     node.write_batch(float_batch([("new".into(), "a".into(), vec![(FIRST_DAY_START + DAY_MS, 1.0)])]));
     for _ in 0..2 {
-        node.commit_unless_empty(node.shard.plan_evict_idle(i64::MAX, usize::MAX, node.now));
-        node.seal_days();
+        node.apply_log_entry_unless_empty(node.shard.build_evict_idle_series_entry(
+            i64::MAX,
+            usize::MAX,
+            node.now,
+        ));
+        node.write_past_days_to_day_files();
     }
     assert_eq!((count_series(&node), node.shard.state.read().head.series.len()), (SERIES + 1, 0));
 
@@ -255,19 +269,21 @@ fn transfer_snapshot(from: &Node, to: &Node, dir: &std::path::Path, limit: usize
     let mut incoming = IncomingState::open(dir, Subject::Shard(ShardId(3))).unwrap();
     let mut offsets = Vec::new();
     to.shard.stage_local_day_files(&mut incoming).unwrap();
-    let exported =
-        from.shard.export_snapshot(&incoming.staged_hashes().into_iter().collect(), &mut |piece| {
+    let exported = from.shard.export_snapshot(
+        &incoming.hashes_of_received_snapshot_data().into_iter().collect(),
+        &mut |piece| {
             if let Piece::File(_, offset, _) = Piece::decode(&piece).unwrap() {
                 offsets.push(offset);
             }
-            incoming.receive_piece(&piece).unwrap();
+            incoming.receive_snapshot_piece(&piece).unwrap();
             offsets.len() < limit
-        });
+        },
+    );
     exported.unwrap();
 
     if incoming.is_complete() {
         to.shard.install_snapshot(ReplicaId(1), &incoming).unwrap();
-        to.run_maintenance();
+        to.run_all_shard_maintenance_steps();
         assert_eq!(
             (to.day_file_names(), read_all_samples(to)),
             (from.day_file_names(), read_all_samples(from))
@@ -279,11 +295,14 @@ fn transfer_snapshot(from: &Node, to: &Node, dir: &std::path::Path, limit: usize
 #[test]
 fn a_returning_replica_fetches_only_the_days_that_changed() {
     let mut leader = node_with_day_files(30, 3_600_000);
-    let mut follower = leader.new_follower();
-    follower.seal_days();
-    leader.write_batch(build_batch(&[(1, vec![(FIRST_DAY_START + 1, 7)])], None));
-    leader.delete_metric("m2", TimeRange::closed(FIRST_DAY_START + 9 * DAY_MS, FIRST_DAY_START + 9 * DAY_MS));
-    leader.seal_days();
+    let mut follower = leader.new_replica_from_log_replay();
+    follower.write_past_days_to_day_files();
+    leader.write_batch(build_shard_write_batch(&[(1, vec![(FIRST_DAY_START + 1, 7)])], None));
+    leader.delete_metric(
+        "m2",
+        TimeRange::from_inclusive_bounds(FIRST_DAY_START + 9 * DAY_MS, FIRST_DAY_START + 9 * DAY_MS),
+    );
+    leader.write_past_days_to_day_files();
     assert_eq!(
         transfer_snapshot(&leader, &follower, tempfile::tempdir().unwrap().path(), usize::MAX),
         [0, 0]
@@ -300,7 +319,7 @@ fn an_interrupted_transfer_continues_within_a_file() {
     assert_eq!(new.day_file_names().len(), 1);
 }
 
-fn scrub_day(node: &Node) -> Result<(), StorageError> {
+fn verify_day_checksums(node: &Node) -> Result<(), StorageError> {
     let mut position = None;
     while let (_, Some(next)) = node.shard.verify_checksums(Some(20_000), position, 500)? {
         position = Some(next);
@@ -323,19 +342,19 @@ fn any_corrupt_day_file_byte_is_detected_and_never_served_or_exported() {
                 .code,
             Code::Corrupt
         );
-        assert!(node.shard.first_corruption().unwrap().contains(&name));
+        assert!(node.shard.first_corruption_message().unwrap().contains(&name));
         assert!(
-            scrub_day(&node).is_err()
+            verify_day_checksums(&node).is_err()
                 && node.shard.export_snapshot(&[].into(), &mut |_| panic!("sent")).is_err()
         );
         node.kv.day_files.corrupt_file(&name, |bytes| bytes[offset] ^= 4);
     }
 
-    scrub_day(&node).unwrap();
+    verify_day_checksums(&node).unwrap();
     node.kv.day_files().remove(&name).unwrap();
     node.crash_and_recover();
-    node.run_maintenance();
-    assert!(node.shard.first_corruption().unwrap().contains("is missing"));
+    node.run_all_shard_maintenance_steps();
+    assert!(node.shard.first_corruption_message().unwrap().contains("is missing"));
 }
 
 #[test]
@@ -350,14 +369,14 @@ fn salvage_keeps_intact_series_and_day_files_with_a_corrupt_record() {
         |record| record[9] ^= 1,
     );
 
-    let report = salvage_kv(&*node.kv, true).unwrap();
+    let report = salvage_key_value_store(&*node.kv, true).unwrap();
     assert!(
         report.corrupt.len() == 2 && report.corrupt[1].reason.ends_with("1 of its series are lost"),
         "{report:?}"
     );
 
     node.crash_and_recover();
-    node.run_maintenance();
+    node.run_all_shard_maintenance_steps();
     assert_eq!(read_all_samples(&node).values().map(Vec::len).sum::<usize>(), (2 * SERIES - 1) * 1440);
-    assert_eq!(salvage_kv(&*node.kv, true).unwrap().corrupt, []);
+    assert_eq!(salvage_key_value_store(&*node.kv, true).unwrap().corrupt, []);
 }

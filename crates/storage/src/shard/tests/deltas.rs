@@ -10,7 +10,7 @@ use super::*;
 /// Returns a batch of deltas: floats for series 0, and histograms with that many observations for
 /// series 1. Each point lists its series again, as in OTLP.
 fn delta_batch(points: &[(i64, u32)]) -> ShardBatch {
-    let mut out = ShardBatch { is_delta: true, ..build_batch(&[], None) };
+    let mut out = ShardBatch { is_delta: true, ..build_shard_write_batch(&[], None) };
     for (second, amount) in points {
         let timestamp = START + second * 1000;
         let value = f64::from(*amount);
@@ -59,7 +59,7 @@ fn stored_series(node: &Node, i: usize) -> SeriesData {
 
 /// Returns each stored cumulative total with its time in ms after `START`. Asserts that the float
 /// series and the histogram series have the same totals.
-fn stored_totals(node: &Node) -> Vec<(i64, f64)> {
+fn stored_cumulative_totals(node: &Node) -> Vec<(i64, f64)> {
     let floats = stored_series(node, 0);
     let histograms = stored_series(node, 1);
     assert_eq!(floats.timestamps, histograms.timestamps);
@@ -70,18 +70,21 @@ fn stored_totals(node: &Node) -> Vec<(i64, f64)> {
     floats.timestamps.iter().map(|timestamp| timestamp - START).zip(floats.values).collect()
 }
 
-fn reported_totals(report: &ShardReport) -> Vec<f64> {
+fn cumulative_totals_in_write_report(report: &ShardReport) -> Vec<f64> {
     report.totals.iter().filter(|total| total.series == 0).map(|total| total.sample.value).collect()
 }
 
 #[test]
 fn deltas_are_added_once_across_retries_and_a_failover() {
     let mut node = Node::new();
-    assert_eq!(reported_totals(&node.write_batch(delta_batch(&[(20, 2), (10, 1)]))), [0.0, 1.0, 3.0]);
+    assert_eq!(
+        cumulative_totals_in_write_report(&node.write_batch(delta_batch(&[(20, 2), (10, 1)]))),
+        [0.0, 1.0, 3.0]
+    );
     node.crash_and_recover();
     let retry = node.write_batch(delta_batch(&[(20, 2), (10, 1), (30, 4), (30, 4)]));
-    assert_eq!((reported_totals(&retry), retry.rejected.len()), (vec![1.0, 3.0, 7.0], 0));
-    assert_eq!(stored_totals(&node), [(9000, 0.0), (10_000, 1.0), (20_000, 3.0), (30_000, 7.0)]);
+    assert_eq!((cumulative_totals_in_write_report(&retry), retry.rejected.len()), (vec![1.0, 3.0, 7.0], 0));
+    assert_eq!(stored_cumulative_totals(&node), [(9000, 0.0), (10_000, 1.0), (20_000, 3.0), (30_000, 7.0)]);
 }
 
 #[test]
@@ -92,7 +95,7 @@ fn an_out_of_order_delta_is_added_after_the_newest_sample() {
     for _retry in 0..2 {
         assert!(node.write_batch(delta_batch(&[(10, 1), (30, 4)])).rejected.is_empty());
         assert_eq!(
-            stored_totals(&node),
+            stored_cumulative_totals(&node),
             [(10_000, 0.0), (19_000, 0.0), (20_000, 2.0), (30_000, 2.0), (40_000, 10.0), (40_001, 15.0)]
         );
     }
@@ -100,7 +103,7 @@ fn an_out_of_order_delta_is_added_after_the_newest_sample() {
 
     store.set_out_of_order_window(Some(0));
     assert_eq!(node.write_batch(delta_batch(&[(35, 1)])).rejected, [(RejectReason::OutOfOrder, 2)].into());
-    assert_eq!(stored_totals(&node).last(), Some(&(40_001, 15.0)));
+    assert_eq!(stored_cumulative_totals(&node).last(), Some(&(40_001, 15.0)));
 }
 
 #[test]
@@ -110,7 +113,7 @@ fn deltas_with_the_same_timestamp_are_all_counted() {
         for (worker, amount) in [(0, 1), (1, 1), (0, 5)] {
             assert!(node.write_batch(worker_delta_batch(worker, &[(0, 1000, amount)])).rejected.is_empty());
         }
-        assert_eq!(stored_totals(&node), [(0, 0.0), (1000, 1.0), (1001, 2.0), (1002, 7.0)]);
+        assert_eq!(stored_cumulative_totals(&node), [(0, 0.0), (1000, 1.0), (1001, 2.0), (1002, 7.0)]);
         node.crash_and_recover();
     }
 }
@@ -129,18 +132,18 @@ fn identical_delta_from_second_worker_is_not_taken_for_a_retry_after_failover() 
             assert!(node.write_batch(batch.clone()).rejected.is_empty());
             node.crash_and_recover();
         }
-        assert_eq!(stored_totals(&node), [(0, 0.0), (1000, 1.0), (2000, 2.0), (2001, 3.0)]);
+        assert_eq!(stored_cumulative_totals(&node), [(0, 0.0), (1000, 1.0), (2000, 2.0), (2001, 3.0)]);
         node.shard.flush().unwrap();
     }
 }
 
 #[test]
-fn delta_is_rejected_when_all_nearby_timestamps_are_taken() {
+fn otlp_delta_is_rejected_when_all_nearby_timestamps_already_have_samples() {
     let mut node = Node::new();
     node.write_batch(worker_delta_batch(0, &(1..=1000).map(|end| (0, end, 1)).collect::<Vec<_>>()));
     let report = node.write_batch(worker_delta_batch(1, &[(0, 1, 1), (0, 2, 1)]));
     assert_eq!(report.rejected, [(RejectReason::DuplicateTimestamp, 2)].into());
-    assert_eq!(stored_totals(&node).last(), Some(&(1001, 1001.0)));
+    assert_eq!(stored_cumulative_totals(&node).last(), Some(&(1001, 1001.0)));
 }
 
 #[test]
@@ -148,7 +151,7 @@ fn initial_zero_sample_is_at_most_a_minute_before_the_first_delta() {
     for (start, zero_at) in [(-5000, -5000), (-600_000, -60_000), (-START, -60_000), (0, -60_000)] {
         let mut node = Node::new();
         node.write_batch(worker_delta_batch(0, &[(start, 0, 50)]));
-        assert_eq!(stored_totals(&node), [(zero_at, 0.0), (0, 50.0)]);
+        assert_eq!(stored_cumulative_totals(&node), [(zero_at, 0.0), (0, 50.0)]);
     }
 }
 
@@ -164,45 +167,48 @@ fn retried_delta_is_deduplicated_across_versions() {
     node.write_batch(delta_batch(&[(20, 1)]));
     node.write_batch(worker_delta_batch(0, &[(19_000, 20_000, 1), (29_000, 30_000, 1)]));
     node.write_batch(delta_batch(&[(30, 1)]));
-    assert_eq!(stored_totals(&node), [(10_000, 3.0), (20_000, 4.0), (30_000, 5.0)]);
+    assert_eq!(stored_cumulative_totals(&node), [(10_000, 3.0), (20_000, 4.0), (30_000, 5.0)]);
 }
 
 #[test]
-fn delta_waits_for_the_in_flight_total_that_it_builds_on() {
+fn otlp_delta_is_rejected_as_retryable_until_the_previous_total_is_committed() {
     let mut node = Node::new();
     for second in [10, 30] {
         let first = Arc::new(delta_batch(&[(second, 1)]));
         let next = Arc::new(delta_batch(&[(second + 10, 1)]));
-        let plan = node.shard.plan_entry(&[first, Arc::clone(&next)], node.now);
-        let pipelined = node.shard.plan_entry(std::slice::from_ref(&next), node.now);
+        let plan = node.shard.plan_raft_write_entry(&[first, Arc::clone(&next)], node.now);
+        let pipelined = node.shard.plan_raft_write_entry(std::slice::from_ref(&next), node.now);
         for verdict in [&plan.verdicts[1], &pipelined.verdicts[0]] {
             assert!(
                 matches!(verdict, PlannedBatch::Rejected(ShardWriteError::Failed(f)) if f.code == Code::Unavailable)
             );
         }
-        node.commit_entry(plan.entry);
+        node.append_and_apply_log_entry(plan.entry);
         node.write_batch((*next).clone());
     }
 
     // A delta whose log entry is lost in a leader crash is not added to the total.
-    assert!(!node.shard.plan_entry(&[Arc::new(delta_batch(&[(50, 100)]))], node.now).entry.is_empty());
+    assert!(
+        !node.shard.plan_raft_write_entry(&[Arc::new(delta_batch(&[(50, 100)]))], node.now).entry.is_empty()
+    );
     node.crash_and_recover();
     node.write_batch(delta_batch(&[(60, 1)]));
-    assert_eq!(stored_totals(&node).last(), Some(&(60_000, 5.0)));
+    assert_eq!(stored_cumulative_totals(&node).last(), Some(&(60_000, 5.0)));
 }
 
 #[test]
 fn delta_total_restarts_after_a_staleness_marker() {
     let mut node = Node::new();
     node.write_batch(delta_batch(&[(10, 5)]));
-    node.write_batch(build_batch(&[(0, vec![(START + 11_000, STALE_NAN_BITS)])], None));
-    assert_eq!(reported_totals(&node.write_batch(delta_batch(&[(20, 1)]))), [0.0, 1.0]);
+    node.write_batch(build_shard_write_batch(&[(0, vec![(START + 11_000, STALE_NAN_BITS)])], None));
+    assert_eq!(cumulative_totals_in_write_report(&node.write_batch(delta_batch(&[(20, 1)]))), [0.0, 1.0]);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// The generated timestamps cross midnight and fill several tiles.
+    /// The generated timestamps cross midnight and fill several tiles (compressed rows of the
+    /// head).
     #[test]
     fn delta_total_is_correct_for_any_order_of_requests_and_retries(
         requests in prop::collection::vec((prop::collection::vec(0..90_i64, 1..6), 0..8_u8), 1..60),
@@ -223,7 +229,7 @@ proptest! {
             }
         }
 
-        let totals: Vec<f64> = stored_totals(&node).into_iter().map(|(_, total)| total).collect();
+        let totals: Vec<f64> = stored_cumulative_totals(&node).into_iter().map(|(_, total)| total).collect();
         prop_assert!(totals.is_sorted(), "{totals:?}");
         prop_assert_eq!(totals.last().copied(), Some(f64::from(sent.values().sum::<u32>())));
     }
@@ -252,7 +258,7 @@ proptest! {
             let points = &workers[worker][first..first + length];
             prop_assert!(node.write_batch(worker_delta_batch(worker as u64, points)).rejected.is_empty());
             sent.extend(points.iter().map(|(_, end, amount)| ((worker, *end), *amount)));
-            let totals: Vec<f64> = stored_totals(&node).into_iter().map(|(_, total)| total).collect();
+            let totals: Vec<f64> = stored_cumulative_totals(&node).into_iter().map(|(_, total)| total).collect();
             prop_assert!(totals[0] == 0.0 && totals.is_sorted(), "{totals:?}");
             prop_assert_eq!(totals.last().copied(), Some(f64::from(sent.values().sum::<u32>())));
             match event {

@@ -14,7 +14,8 @@ use super::*;
 #[test]
 fn float_wins_over_histogram_at_the_same_timestamp_in_a_batch() {
     let mut node = Node::new();
-    let report = node.write_batch(build_batch(&[(0, vec![(START, HISTOGRAM | 8), (START, 5)])], None));
+    let report =
+        node.write_batch(build_shard_write_batch(&[(0, vec![(START, HISTOGRAM | 8), (START, 5)])], None));
     assert_eq!((report.written.samples, report.written.histograms), (1, 0));
     assert_eq!(report.rejected.get(&RejectReason::DuplicateTimestamp), Some(&1));
     assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL)[&series_labels(0)], [(START, 5)]);
@@ -40,7 +41,8 @@ fn histograms_are_encoded_against_the_previous_one() {
     };
 
     for k in 0..200u64 {
-        let mut request = build_batch(&[(1, vec![]), (0, vec![(START + k as i64 * 1000, k)])], None);
+        let mut request =
+            build_shard_write_batch(&[(1, vec![]), (0, vec![(START + k as i64 * 1000, k)])], None);
         request.histograms = vec![(START + k as i64 * 1000, Arc::new(histogram_at(k)))];
         request.histogram_starts = vec![START - 5_000];
         request.starts = vec![START - 7_000];
@@ -88,8 +90,10 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
         timestamp: START + timestamp,
     };
     let batch_with_exemplars = |k: i64, exemplars: Vec<(u32, Exemplar)>| {
-        let mut request =
-            build_batch(&[(0, vec![(START + k, 1)]), (6, vec![(START + k, 2)]), (9, vec![])], None);
+        let mut request = build_shard_write_batch(
+            &[(0, vec![(START + k, 1)]), (6, vec![(START + k, 2)]), (9, vec![])],
+            None,
+        );
         request.exemplars = exemplars;
         request
     };
@@ -116,8 +120,10 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
     assert_eq!(node.log.len(), entries, "repeated exemplars are not proposed again");
 
     // An exemplar may be listed separately from the samples of its series, before or after them.
-    let mut separate =
-        build_batch(&[(20, vec![]), (20, vec![(START, 1)]), (21, vec![(START, 1)]), (21, vec![])], None);
+    let mut separate = build_shard_write_batch(
+        &[(20, vec![]), (20, vec![(START, 1)]), (21, vec![(START, 1)]), (21, vec![])],
+        None,
+    );
     separate.exemplars = vec![(0, exemplar(0, "f")), (3, exemplar(0, "g"))];
     assert_eq!(node.write_batch(separate).written.exemplars, 2);
 
@@ -146,7 +152,7 @@ fn exemplars_are_kept_in_order_and_survive_crashes() {
 
     assert_eq!(query_exemplars(&node, TimeRange::ALL), expected);
     assert_eq!(
-        query_exemplars(&node, TimeRange::closed(START + 6, START + 7)),
+        query_exemplars(&node, TimeRange::from_inclusive_bounds(START + 6, START + 7)),
         [(series_labels(0), vec![(7, "c".to_owned())]), (series_labels(6), vec![(6, "b".to_owned())]),]
     );
 
@@ -178,7 +184,7 @@ fn metadata_survives_crashes() {
         unit: String::new(),
     };
 
-    let mut request = build_batch(&[], None);
+    let mut request = build_shard_write_batch(&[], None);
     request.metadata = vec![item("a", "one"), item("b", "two")];
     node.write_batch(request.clone());
     let entries = node.log.len();
@@ -186,7 +192,7 @@ fn metadata_survives_crashes() {
     assert_eq!(node.log.len(), entries, "known metadata is not proposed again");
 
     node.shard.flush().unwrap();
-    let mut request = build_batch(&[], None);
+    let mut request = build_shard_write_batch(&[], None);
     request.metadata = vec![item("a", "three")];
     node.write_batch(request);
     node.crash_and_recover();

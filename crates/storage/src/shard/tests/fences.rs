@@ -6,10 +6,10 @@ use model::seam::{Fence, FencingToken, RejectReason, ScrapeMark};
 use super::*;
 
 /// Returns a scrape batch with one series, whose fencing token has the ownership `epoch`.
-fn scrape_batch(timestamp: i64, epoch: u64) -> ShardBatch {
+fn build_scrape_batch(timestamp: i64, epoch: u64) -> ShardBatch {
     let mark = ScrapeMark { target: 9, timestamp };
     let token = Some(FencingToken { bucket: 70, epoch, due: timestamp });
-    ShardBatch { token, ..build_batch(&[(0, vec![(timestamp, 5)])], Some(mark)) }
+    ShardBatch { token, ..build_shard_write_batch(&[(0, vec![(timestamp, 5)])], Some(mark)) }
 }
 
 fn is_fenced(report: &ShardReport) -> bool {
@@ -19,22 +19,22 @@ fn is_fenced(report: &ShardReport) -> bool {
 #[test]
 fn former_owner_is_fenced_from_the_handover_time_on() {
     let mut node = Node::new();
-    assert_eq!(node.write_batch(scrape_batch(START, 1)).written.samples, 1);
+    assert_eq!(node.write_batch(build_scrape_batch(START, 1)).written.samples, 1);
     let fence = Fence { buckets: vec![69, 70], epoch: 2, from: START + 10 };
-    let entry = node.shard.plan_fence(&fence, START);
+    let entry = node.shard.build_scrape_fence_entry(&fence, START);
     assert!(
-        is_fenced(&node.write_batch(scrape_batch(START + 10, 1))),
+        is_fenced(&node.write_batch(build_scrape_batch(START + 10, 1))),
         "the fence holds even before it is applied"
     );
-    node.commit_entry(entry);
-    assert!(node.shard.plan_fence(&fence, START).is_empty(), "the fence already exists");
+    node.append_and_apply_log_entry(entry);
+    assert!(node.shard.build_scrape_fence_entry(&fence, START).is_empty(), "the fence already exists");
 
     for round in 0..3 {
         let timestamp = START + 20 + round * 10;
-        assert!(is_fenced(&node.write_batch(scrape_batch(timestamp, 1))));
-        assert!(!is_fenced(&node.write_batch(scrape_batch(timestamp, 2))));
-        // The restarts restore the fence first from the log, then from the database, then from
-        // both.
+        assert!(is_fenced(&node.write_batch(build_scrape_batch(timestamp, 1))));
+        assert!(!is_fenced(&node.write_batch(build_scrape_batch(timestamp, 2))));
+        // Successive restarts restore the fence against the former scraper first from the Raft log,
+        // then from the database, then from both.
         if round == 1 {
             node.shard.flush().unwrap();
         }
@@ -42,11 +42,11 @@ fn former_owner_is_fenced_from_the_handover_time_on() {
     }
 
     assert_eq!(
-        node.write_batch(scrape_batch(START + 5, 1)).written.samples,
+        node.write_batch(build_scrape_batch(START + 5, 1)).written.samples,
         1,
         "a scrape due before the handover is accepted"
     );
-    let mut without_token = scrape_batch(START + 60, 0);
+    let mut without_token = build_scrape_batch(START + 60, 0);
     without_token.token = None;
     assert_eq!(
         node.write_batch(without_token).written.samples,

@@ -15,7 +15,7 @@ fn node_with_two_scrapes() -> Node {
         let mark = ScrapeMark { target: 9, timestamp: node.now };
         let series =
             [(0, vec![(node.now, (3.0 + k as f64).to_bits())]), (1, vec![(node.now, 0.5f64.to_bits())])];
-        node.write_batch(build_batch(&series, Some(mark)));
+        node.write_batch(build_shard_write_batch(&series, Some(mark)));
     }
     node.shard.flush().unwrap();
     node
@@ -41,7 +41,7 @@ fn assert_matches_format_examples(examples: &[(&str, &[u8])]) {
 fn node_with_histogram_and_exemplar() -> Node {
     let mut node = node_with_two_scrapes();
     node.now = START + 30_000;
-    let mut request = build_batch(&[(0, vec![(node.now, HISTOGRAM | 8)])], None);
+    let mut request = build_shard_write_batch(&[(0, vec![(node.now, HISTOGRAM | 8)])], None);
     let labels = Labels::from_pairs([("id", "a")]).unwrap();
     request.exemplars = vec![(0, Exemplar { labels, value: 1.0, timestamp: node.now })];
     node.write_batch(request);
@@ -53,8 +53,11 @@ fn node_with_histogram_and_exemplar() -> Node {
 fn log_entries_match_the_format_examples() {
     let node = node_with_histogram_and_exemplar();
     let matchers = vec![Matcher::equal("__name__", "m1")];
-    let range = TimeRange::closed(START, START + 1);
-    let delete = node.shard.plan_delete(&TenantId::anonymous(), &[matchers], range, START + 20_000).unwrap();
+    let range = TimeRange::from_inclusive_bounds(START, START + 1);
+    let delete = node
+        .shard
+        .build_delete_samples_entry(&TenantId::anonymous(), &[matchers], range, START + 20_000)
+        .unwrap();
     assert_matches_format_examples(&[
         ("shard write entry", &node.log[0]),
         ("shard write entry, the second", &node.log[1]),
@@ -116,7 +119,7 @@ fn legacy_exemplar_keys_are_migrated() {
     node.crash_and_recover();
     assert_eq!((query_exemplars(&node), keys(&node)), (before.clone(), vec![old_key]));
 
-    node.advance_clock();
+    node.advance_shard_clock();
     node.shard.flush().unwrap();
     assert_eq!(keys(&node), [new_key]);
     node.crash_and_recover();

@@ -17,7 +17,10 @@ fn leader_with_out_of_order_window(window_ms: Option<i64>) -> (Arc<Store>, Node)
 
 /// Returns a batch in which test series `i` has `value` at each of `seconds`, counted from `START`.
 fn batch_at_seconds(i: usize, value: u64, seconds: impl IntoIterator<Item = i64>) -> ShardBatch {
-    build_batch(&[(i, seconds.into_iter().map(|second| (START + second * 1000, value)).collect())], None)
+    build_shard_write_batch(
+        &[(i, seconds.into_iter().map(|second| (START + second * 1000, value)).collect())],
+        None,
+    )
 }
 
 fn count_out_of_order_rejections(report: &ShardReport) -> u64 {
@@ -34,7 +37,7 @@ fn stored_sample_seconds(node: &Node, i: usize) -> Vec<i64> {
     data.timestamps.iter().map(|timestamp| (timestamp - START) / 1000).collect()
 }
 
-fn order_warning_counts(store: &Store) -> Vec<(&'static str, u64)> {
+fn out_of_order_warning_counts(store: &Store) -> Vec<(&'static str, u64)> {
     store.out_of_order_warnings().iter().map(|warning| (warning.reason, warning.samples)).collect()
 }
 
@@ -68,7 +71,8 @@ fn zero_window_rejects_out_of_order_samples_and_accepts_retries() {
             0,
             "old, but in order"
         );
-        let twice = build_batch(&[(2, vec![(START + 9, value)]), (2, vec![(START, value)])], None);
+        let twice =
+            build_shard_write_batch(&[(2, vec![(START + 9, value)]), (2, vec![(START, value)])], None);
         assert_eq!(
             count_out_of_order_rejections(&node.write_batch(twice)),
             1,
@@ -107,18 +111,19 @@ fn out_of_order_window_is_relative_to_the_tenants_newest_sample() {
 }
 
 #[test]
-fn batch_that_depends_on_an_entry_in_flight_waits_for_it() {
+fn write_that_depends_on_an_uncommitted_log_entry_must_be_retried() {
     let (_store, mut node) = leader_with_out_of_order_window(Some(0));
     node.write_batch(batch_at_seconds(0, 1, [0]));
     let first = Arc::new(batch_at_seconds(0, 1, [10, 20]));
     let other_sender = Arc::new(batch_at_seconds(0, 2, [15]));
 
-    let in_flight = node.shard.plan_entry(&[Arc::clone(&first), Arc::clone(&other_sender)], node.now);
+    let in_flight =
+        node.shard.plan_raft_write_entry(&[Arc::clone(&first), Arc::clone(&other_sender)], node.now);
     assert!(is_rejected_as_unavailable(&in_flight.verdicts[1]));
-    let retry = node.shard.plan_entry(&[Arc::clone(&first)], node.now);
+    let retry = node.shard.plan_raft_write_entry(&[Arc::clone(&first)], node.now);
     assert!(is_rejected_as_unavailable(&retry.verdicts[0]) && retry.entry.is_empty());
 
-    node.commit_entry(in_flight.entry);
+    node.append_and_apply_log_entry(in_flight.entry);
     assert_eq!(count_out_of_order_rejections(&node.write_batch((*first).clone())), 0);
     assert_eq!(count_out_of_order_rejections(&node.write_batch((*other_sender).clone())), 1);
     assert_eq!(stored_sample_seconds(&node, 0), [0, 10, 20]);
@@ -135,8 +140,8 @@ fn staleness_marker_does_not_end_a_series_that_has_continued() {
     node.write_batch(batch_at_seconds(0, 1, scrapes()));
     node.write_batch(batch_at_seconds(1, HISTOGRAM | 4, scrapes()));
 
-    // The staleness markers fall just before midnight, in a sealed page and in the open tile. The
-    // second round repeats the writes after a flush.
+    // The staleness markers fall just before midnight, in a sealed storage page, and among the
+    // head's newest samples (the open tile). The second round repeats the writes after a flush.
     for _ in 0..2 {
         for second in [29, 100, 1480] {
             let marker = node.write_batch(batch_at_seconds(0, STALE_NAN_BITS, [second]));
@@ -149,19 +154,19 @@ fn staleness_marker_does_not_end_a_series_that_has_continued() {
         [stored_sample_seconds(&node, 0), stored_sample_seconds(&node, 1)],
         [(); 2].map(|()| scrapes().collect::<Vec<_>>())
     );
-    assert_eq!(order_warning_counts(&store), [("late_staleness_marker", 12)]);
+    assert_eq!(out_of_order_warning_counts(&store), [("late_staleness_marker", 12)]);
 
     // The staleness marker is also dropped if the newer sample is still uncommitted, or in the same
     // batch.
-    let in_flight = node.shard.plan_entry(&[Arc::new(batch_at_seconds(0, 1, [1600]))], node.now);
+    let in_flight = node.shard.plan_raft_write_entry(&[Arc::new(batch_at_seconds(0, 1, [1600]))], node.now);
     assert!(
         node.shard
-            .plan_entry(&[Arc::new(batch_at_seconds(0, STALE_NAN_BITS, [1550]))], node.now)
+            .plan_raft_write_entry(&[Arc::new(batch_at_seconds(0, STALE_NAN_BITS, [1550]))], node.now)
             .entry
             .is_empty()
     );
-    node.commit_entry(in_flight.entry);
-    node.write_batch(build_batch(
+    node.append_and_apply_log_entry(in_flight.entry);
+    node.write_batch(build_shard_write_batch(
         &[(2, vec![(START + 50_000, 1)]), (2, vec![(START, STALE_NAN_BITS)])],
         None,
     ));
@@ -169,7 +174,8 @@ fn staleness_marker_does_not_end_a_series_that_has_continued() {
 
     // The shard generates a staleness marker when the series vanishes from a scrape, but drops it
     // because another sender has already written a newer sample.
-    let scrape = |series: &[_], timestamp| build_batch(series, Some(ScrapeMark { target: 1, timestamp }));
+    let scrape =
+        |series: &[_], timestamp| build_shard_write_batch(series, Some(ScrapeMark { target: 1, timestamp }));
     node.write_batch(scrape(&[(3, vec![(START, 1)])], START));
     node.write_batch(batch_at_seconds(3, 1, [110]));
     node.write_batch(scrape(&[], START + MINUTE));
@@ -190,7 +196,7 @@ fn backfill_keeps_staleness_markers_and_causes_no_interleaving_warning() {
         node.shard.flush().unwrap();
     }
     assert_eq!(stored_sample_seconds(&node, 0), [0, 15, 30, 60, 3570, 3585, 3600]);
-    assert_eq!(order_warning_counts(&store), []);
+    assert_eq!(out_of_order_warning_counts(&store), []);
 }
 
 #[test]
@@ -198,10 +204,10 @@ fn samples_of_a_second_sender_are_reported_as_interleaved() {
     let (store, mut node) = leader_with_out_of_order_window(None);
     node.write_batch(batch_at_seconds(0, 1, (0..100).map(|k| k * 15)));
     node.write_batch(batch_at_seconds(0, 1, [15, 30]));
-    assert_eq!(order_warning_counts(&store), [], "a retry is not interleaved");
+    assert_eq!(out_of_order_warning_counts(&store), [], "a retry is not interleaved");
     node.shard.flush().unwrap();
     assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 2, [16, 31, 1471]))), 0);
-    assert_eq!(order_warning_counts(&store), [("interleaved", 3)]);
+    assert_eq!(out_of_order_warning_counts(&store), [("interleaved", 3)]);
     let example = format!(r#"sample at {} of m0{{instance="h:1", job="a"}}"#, START + 16_000);
     assert_eq!(store.out_of_order_warnings()[0].example, example);
 }
@@ -211,12 +217,13 @@ fn excess_out_of_order_samples_wait_for_a_flush_and_none_is_rejected() {
     let (kv, store) = memory_store(StoreConfig { max_out_of_order_samples: 10, ..StoreConfig::default() });
     let mut node = Node::with_store(&kv, &store, 0);
     node.write_batch(batch_at_seconds(0, 1, [1000]));
-    assert!(!node.shard.flush_stats().is_urgent);
+    assert!(!node.shard.unflushed_data_stats().is_urgent);
     assert_eq!(count_out_of_order_rejections(&node.write_batch(batch_at_seconds(0, 1, 0..15))), 0);
-    assert!(node.shard.flush_stats().is_urgent);
+    assert!(node.shard.unflushed_data_stats().is_urgent);
 
     for value in [1, HISTOGRAM | 4] {
-        let plan = node.shard.plan_entry(&[Arc::new(batch_at_seconds(0, value, [1001, 15]))], node.now);
+        let plan =
+            node.shard.plan_raft_write_entry(&[Arc::new(batch_at_seconds(0, value, [1001, 15]))], node.now);
         assert!(is_rejected_as_unavailable(&plan.verdicts[0]) && plan.entry.is_empty());
     }
     assert_eq!(

@@ -1,10 +1,10 @@
 use super::*;
 
-/// The number of stored pages of the test source.
+/// The number of storage pages that the test's series fill.
 const PAGES: i64 = 40;
 /// The number of rows per page.
 const ROWS: i64 = 32;
-/// The number of series of the test source.
+/// The number of test series, which all belong to one source (scrape target).
 const SOURCE_SERIES: usize = 5;
 
 fn row_timestamp(row: i64) -> i64 {
@@ -15,10 +15,10 @@ fn row_value(series: usize, row: i64) -> u64 {
     ((series as i64 + row * row % 1009) as f64).to_bits()
 }
 
-fn write_row(node: &mut Node, row: i64) -> ShardReport {
+fn write_one_sample_per_series(node: &mut Node, row: i64) -> ShardReport {
     let series: Vec<_> =
         (0..SOURCE_SERIES).map(|i| (i, vec![(row_timestamp(row), row_value(i, row))])).collect();
-    node.write_batch(build_batch(&series, None))
+    node.write_batch(build_shard_write_batch(&series, None))
 }
 
 /// Returns a test replica with many small, uncompacted pages in the database and one row in memory.
@@ -26,7 +26,7 @@ fn node_with_small_pages() -> Node {
     let mut node = Node::new();
     node.now = row_timestamp(PAGES * ROWS);
     for row in 0..=PAGES * ROWS {
-        write_row(&mut node, row);
+        write_one_sample_per_series(&mut node, row);
     }
     node.shard.flush().unwrap();
     assert_eq!(node.kv.list_keys(Family::Pages).len() as i64, PAGES);
@@ -40,7 +40,7 @@ fn count_keys_read(node: &Node, series: usize, rows: std::ops::RangeInclusive<i6
     let name = Matcher::new("__name__", MatchOp::Equal, format!("m{series}")).unwrap();
     let found = node.query_samples(
         vec![name],
-        TimeRange::closed(row_timestamp(*rows.start()), row_timestamp(*rows.end())),
+        TimeRange::from_inclusive_bounds(row_timestamp(*rows.start()), row_timestamp(*rows.end())),
     );
     assert_eq!(
         found[&series_labels(series)],
@@ -50,29 +50,29 @@ fn count_keys_read(node: &Node, series: usize, rows: std::ops::RangeInclusive<i6
 }
 
 #[test]
-fn apply_hands_closed_tiles_to_the_sealer_thread_unless_it_lags() {
+fn full_head_tiles_are_sealed_in_the_background_unless_the_sealer_thread_lags() {
     let mut node = Node::new();
     node.now = row_timestamp(ROWS);
-    node.shard.seal_on_this_thread();
+    node.shard.encode_head_pages_as_dedicated_thread();
     let closed = |node: &Node| node.shard.state.read().head.closed_queue.len();
     let mut rows = 0..=PAGES * ROWS;
     let mut until_closed = |node: &mut Node| {
         rows.find(|row| {
-            write_row(node, *row);
+            write_one_sample_per_series(node, *row);
             closed(node) == 1
         })
     };
 
     let row = until_closed(&mut node).unwrap();
-    // `park` returns at once, because applying the entry that closed the tile has unparked this
-    // thread.
+    // `park` returns at once, because applying the log entry that closed the tile (a block of
+    // unsealed samples) has unparked this thread.
     std::thread::park();
     assert_eq!(count_keys_read(&node, 0, 0..=row), 0);
-    node.shard.seal_on_this_thread();
+    node.shard.encode_head_pages_as_dedicated_thread();
     assert_eq!(closed(&node), 0);
 
     let row = until_closed(&mut node).unwrap();
-    write_row(&mut node, row + 1);
+    write_one_sample_per_series(&mut node, row + 1);
     assert_eq!((closed(&node), count_keys_read(&node, 0, 0..=row + 1)), (0, 0));
 }
 
@@ -91,22 +91,22 @@ fn short_range_query_reads_only_overlapping_pages() {
 }
 
 #[test]
-fn lookup_of_resent_samples_starts_at_their_page() {
+fn duplicate_check_of_resent_samples_skips_earlier_storage_pages() {
     let mut node = node_with_small_pages();
     let before = node.kv.visited_keys();
     let entries = node.log.len();
-    write_row(&mut node, PAGES * ROWS - 5);
+    write_one_sample_per_series(&mut node, PAGES * ROWS - 5);
     assert_eq!(node.kv.visited_keys() - before, 1);
     let newer_first: Vec<_> = (0..SOURCE_SERIES)
         .zip((0..PAGES * ROWS).step_by(100).collect::<Vec<_>>().into_iter().rev())
         .map(|(i, row)| (i, vec![(row_timestamp(row), row_value(i, row))]))
         .collect();
-    node.write_batch(build_batch(&newer_first, None));
+    node.write_batch(build_shard_write_batch(&newer_first, None));
     assert_eq!(node.log.len(), entries, "all resent samples were found");
 }
 
 #[test]
-fn pages_are_found_after_restart_compaction_and_out_of_order_samples() {
+fn storage_pages_are_found_after_restart_compaction_and_out_of_order_samples() {
     let mut node = node_with_small_pages();
     let end = PAGES * ROWS;
     node.crash_and_recover();
@@ -120,10 +120,12 @@ fn pages_are_found_after_restart_compaction_and_out_of_order_samples() {
     assert_eq!(node.kv.list_keys(Family::Pages).len(), 3);
     assert_eq!(count_keys_read(&node, 0, end - 200..=end), 1);
 
-    node.write_batch(build_batch(&[(0, vec![(row_timestamp(7) + 1, row_value(0, 0))])], None));
+    node.write_batch(build_shard_write_batch(&[(0, vec![(row_timestamp(7) + 1, row_value(0, 0))])], None));
     node.shard.flush().unwrap();
-    let found =
-        node.query_samples(all_series_matchers(), TimeRange::closed(row_timestamp(7), row_timestamp(7) + 1));
+    let found = node.query_samples(
+        all_series_matchers(),
+        TimeRange::from_inclusive_bounds(row_timestamp(7), row_timestamp(7) + 1),
+    );
     assert_eq!(
         found[&series_labels(0)],
         [(row_timestamp(7), row_value(0, 7)), (row_timestamp(7) + 1, row_value(0, 0))]
@@ -131,7 +133,7 @@ fn pages_are_found_after_restart_compaction_and_out_of_order_samples() {
 }
 
 #[test]
-fn page_cache_holds_one_series_until_another_of_its_group_is_read() {
+fn page_cache_holds_only_the_read_series_until_a_second_series_of_the_page_is_read() {
     let node = node_with_small_pages();
     let all_rows = 0..=PAGES * ROWS;
     let read = |series| count_keys_read(&node, series, all_rows.clone());

@@ -18,9 +18,9 @@ fn counter_labels(name: &str) -> Labels {
 
 /// Returns a batch from the HA `replica` that lists the series again for each sample, as Prometheus
 /// does. Timestamps are in ms after `START`.
-fn replica_batch(replica: &str, samples: &[(&str, i64, u64)]) -> ShardBatch {
+fn build_ha_replica_batch(replica: &str, samples: &[(&str, i64, u64)]) -> ShardBatch {
     let series: Vec<_> = samples.iter().map(|(_, at, bits)| (0, vec![(START + at, *bits)])).collect();
-    let mut batch = build_batch(&series, None);
+    let mut batch = build_shard_write_batch(&series, None);
     batch.series =
         samples.iter().map(|(name, ..)| ShardSeries::New { labels: counter_labels(name), key: 0 }).collect();
     let pair = Labels::from_pairs([("cluster", "eu")]).unwrap();
@@ -32,9 +32,9 @@ fn replica_batch(replica: &str, samples: &[(&str, i64, u64)]) -> ShardBatch {
 impl Node {
     /// Writes samples from the HA `replica` that arrive at `now` (ms after `START`). Returns
     /// whether the write is acknowledged.
-    fn send_samples(&mut self, replica: &str, now: i64, samples: &[(&str, i64, u64)]) -> bool {
+    fn write_ha_replica_samples(&mut self, replica: &str, now: i64, samples: &[(&str, i64, u64)]) -> bool {
         self.now = START + now;
-        match self.try_write_batch(replica_batch(replica, samples)) {
+        match self.try_write_batch(build_ha_replica_batch(replica, samples)) {
             Ok(report) => {
                 assert!(report.rejected.is_empty(), "{report:?}");
                 assert_eq!(report.written.samples + report.written.histograms, samples.len() as u64);
@@ -47,8 +47,8 @@ impl Node {
 
     /// Writes one sample of `x_total` from the HA `replica`, with `timestamp` as its value,
     /// arriving at `now`. Both times are in seconds. Returns whether the write is acknowledged.
-    fn send_scrape(&mut self, replica: &str, now: i64, timestamp: i64) -> bool {
-        self.send_samples(
+    fn write_ha_replica_scrape(&mut self, replica: &str, now: i64, timestamp: i64) -> bool {
+        self.write_ha_replica_samples(
             replica,
             now * SECOND,
             &[("x_total", timestamp * SECOND, (timestamp as f64).to_bits())],
@@ -72,7 +72,7 @@ impl Node {
         self.shard.begin_term(self.incarnation);
     }
 
-    fn active_replica(&self) -> Option<String> {
+    fn active_ha_replica(&self) -> Option<String> {
         self.shard.ha_pair_statuses(self.now).remove(0).active
     }
 }
@@ -82,7 +82,9 @@ impl Node {
 fn node_with_steady_ha_pair() -> Node {
     let mut node = Node::new();
     for at in [0, 15, 30, 45] {
-        assert!(node.send_scrape("a", at, at) && node.send_scrape("b", at + 7, at + 7));
+        assert!(
+            node.write_ha_replica_scrape("a", at, at) && node.write_ha_replica_scrape("b", at + 7, at + 7)
+        );
     }
     node
 }
@@ -92,8 +94,8 @@ fn standby_sample_is_acked_after_the_active_replica_writes_and_is_not_stored() {
     let mut node = node_with_steady_ha_pair();
     let entries = node.log.len();
     assert_eq!(entries, 4);
-    assert!(!node.send_scrape("b", 67, 67));
-    assert!(node.send_scrape("a", 69, 60) && node.send_scrape("b", 69, 67));
+    assert!(!node.write_ha_replica_scrape("b", 67, 67));
+    assert!(node.write_ha_replica_scrape("a", 69, 60) && node.write_ha_replica_scrape("b", 69, 67));
     assert_eq!(
         (node.stored_sample_seconds("x_total"), node.log.len()),
         (vec![0, 15, 30, 45, 60], entries + 1)
@@ -103,10 +105,12 @@ fn standby_sample_is_acked_after_the_active_replica_writes_and_is_not_stored() {
 #[test]
 fn standby_sample_is_not_acked_while_the_active_sample_is_uncommitted() {
     let node = node_with_steady_ha_pair();
-    let sample =
-        |replica, at| Arc::new(replica_batch(replica, &[("x_total", at * SECOND, (at as f64).to_bits())]));
-    let plan =
-        node.shard.plan_entry(&[sample("a", 60), sample("b", 67), sample("b", 52)], START + 67 * SECOND);
+    let sample = |replica, at| {
+        Arc::new(build_ha_replica_batch(replica, &[("x_total", at * SECOND, (at as f64).to_bits())]))
+    };
+    let plan = node
+        .shard
+        .plan_raft_write_entry(&[sample("a", 60), sample("b", 67), sample("b", 52)], START + 67 * SECOND);
     assert!(matches!(
         plan.verdicts[..],
         [
@@ -121,11 +125,17 @@ fn standby_sample_is_not_acked_while_the_active_sample_is_uncommitted() {
 fn a_failover_continues_where_the_active_replica_stopped() {
     let mut node = node_with_steady_ha_pair();
     assert!(
-        !node.send_scrape("b", 67, 67) && !node.send_scrape("b", 77, 67) && node.send_scrape("b", 78, 67)
+        !node.write_ha_replica_scrape("b", 67, 67)
+            && !node.write_ha_replica_scrape("b", 77, 67)
+            && node.write_ha_replica_scrape("b", 78, 67)
     );
-    assert!(node.send_scrape("b", 82, 82));
+    assert!(node.write_ha_replica_scrape("b", 82, 82));
     // The formerly active replica sends its backlog.
-    assert!(node.send_scrape("a", 90, 60) && node.send_scrape("a", 90, 75) && node.send_scrape("a", 90, 90));
+    assert!(
+        node.write_ha_replica_scrape("a", 90, 60)
+            && node.write_ha_replica_scrape("a", 90, 75)
+            && node.write_ha_replica_scrape("a", 90, 90)
+    );
     assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 82]);
     let failover = node.shard.ha_pair_statuses(node.now).remove(0).last_failover.unwrap();
     assert_eq!((failover.at_ms - START, failover.from.as_deref(), &*failover.to), (78_000, Some("a"), "b"));
@@ -134,10 +144,10 @@ fn a_failover_continues_where_the_active_replica_stopped() {
 #[test]
 fn a_delayed_standby_fills_the_gap_once() {
     let mut node = node_with_steady_ha_pair();
-    assert!(node.send_scrape("a", 150, 150));
+    assert!(node.write_ha_replica_scrape("a", 150, 150));
     for (replica, offset) in [("b", 7), ("c", 11), ("b", 7)] {
         for at in (60..150).step_by(15) {
-            assert!(node.send_scrape(replica, 151, at + offset));
+            assert!(node.write_ha_replica_scrape(replica, 151, at + offset));
         }
     }
     assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 82, 97, 112, 127, 150]);
@@ -147,12 +157,12 @@ fn a_delayed_standby_fills_the_gap_once() {
 fn new_leader_does_not_refill_a_gap_that_a_standby_filled() {
     for flushes in [false, true] {
         let mut node = node_with_steady_ha_pair();
-        assert!(node.send_scrape("a", 90, 90) && node.send_scrape("b", 91, 67));
+        assert!(node.write_ha_replica_scrape("a", 90, 90) && node.write_ha_replica_scrape("b", 91, 67));
         if flushes {
             node.shard.flush().unwrap();
         }
         node.begin_new_term();
-        assert!(node.send_scrape("c", 92, 71));
+        assert!(node.write_ha_replica_scrape("c", 92, 71));
         assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 90]);
     }
 }
@@ -161,10 +171,10 @@ fn new_leader_does_not_refill_a_gap_that_a_standby_filled() {
 fn a_new_leader_recognises_the_active_replica_by_its_schedule() {
     let mut node = node_with_steady_ha_pair();
     node.begin_new_term();
-    assert!(node.send_scrape("b", 53, 52) && !node.send_scrape("b", 67, 67));
-    assert!(node.send_scrape("a", 68, 60) && node.send_scrape("b", 68, 67));
+    assert!(node.write_ha_replica_scrape("b", 53, 52) && !node.write_ha_replica_scrape("b", 67, 67));
+    assert!(node.write_ha_replica_scrape("a", 68, 60) && node.write_ha_replica_scrape("b", 68, 67));
     assert_eq!(
-        (node.stored_sample_seconds("x_total"), node.active_replica()),
+        (node.stored_sample_seconds("x_total"), node.active_ha_replica()),
         (vec![0, 15, 30, 45, 60], Some("a".into()))
     );
 }
@@ -172,22 +182,24 @@ fn a_new_leader_recognises_the_active_replica_by_its_schedule() {
 #[test]
 fn new_leader_does_not_duplicate_the_only_sample_of_a_series() {
     let mut node = Node::new();
-    assert!(node.send_scrape("a", 0, 0));
+    assert!(node.write_ha_replica_scrape("a", 0, 0));
     node.begin_new_term();
-    assert!([3, 18, 33].into_iter().all(|at| node.send_scrape("b", at, at)));
+    assert!([3, 18, 33].into_iter().all(|at| node.write_ha_replica_scrape("b", at, at)));
     assert_eq!(node.stored_sample_seconds("x_total"), [0, 18, 33]);
 }
 
 #[test]
 fn standby_samples_are_stored_while_the_active_replicas_scrapes_fail() {
     let mut node = node_with_steady_ha_pair();
-    assert!(node.send_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
-    assert!(node.send_scrape("b", 67, 67) && node.send_scrape("b", 82, 82));
+    assert!(node.write_ha_replica_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
+    assert!(node.write_ha_replica_scrape("b", 67, 67) && node.write_ha_replica_scrape("b", 82, 82));
     for at in [90, 105, 120] {
-        assert!(node.send_scrape("a", at, at) && node.send_scrape("b", at + 7, at + 7));
+        assert!(
+            node.write_ha_replica_scrape("a", at, at) && node.write_ha_replica_scrape("b", at + 7, at + 7)
+        );
     }
     assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 82, 105, 120]);
-    assert_eq!(node.active_replica().as_deref(), Some("a"));
+    assert_eq!(node.active_ha_replica().as_deref(), Some("a"));
 }
 
 #[test]
@@ -195,13 +207,16 @@ fn a_series_that_the_active_replica_has_abandoned_needs_no_failover() {
     let mut node = node_with_steady_ha_pair();
     for at in [60, 75] {
         assert!(
-            node.send_samples("a", at * SECOND, &[("y_total", at * SECOND, 0)])
-                && !node.send_scrape("b", at + 1, 67)
+            node.write_ha_replica_samples("a", at * SECOND, &[("y_total", at * SECOND, 0)])
+                && !node.write_ha_replica_scrape("b", at + 1, 67)
         );
     }
-    assert!(node.send_samples("a", 78_000, &[("z_total", 78_000, 0)]) && node.send_scrape("b", 78, 67));
+    assert!(
+        node.write_ha_replica_samples("a", 78_000, &[("z_total", 78_000, 0)])
+            && node.write_ha_replica_scrape("b", 78, 67)
+    );
     assert_eq!(
-        (node.stored_sample_seconds("x_total"), node.active_replica()),
+        (node.stored_sample_seconds("x_total"), node.active_ha_replica()),
         (vec![0, 15, 30, 45, 67], Some("a".into()))
     );
 }
@@ -210,17 +225,19 @@ fn a_series_that_the_active_replica_has_abandoned_needs_no_failover() {
 fn a_standby_replaces_an_active_replica_that_lags() {
     let mut node = node_with_steady_ha_pair();
     assert!(
-        node.send_scrape("a", 600, 60) && node.send_scrape("b", 601, 67) && node.send_scrape("b", 601, 82)
+        node.write_ha_replica_scrape("a", 600, 60)
+            && node.write_ha_replica_scrape("b", 601, 67)
+            && node.write_ha_replica_scrape("b", 601, 82)
     );
-    assert_eq!(node.active_replica().as_deref(), Some("b"));
+    assert_eq!(node.active_ha_replica().as_deref(), Some("b"));
 }
 
 #[test]
 fn ha_pair_histograms_are_deduplicated() {
     let mut node = Node::new();
     for at in [0, 15_000, 30_000] {
-        assert!(node.send_samples("a", at, &[("h", at, HISTOGRAM | 4)]));
-        assert!(node.send_samples("b", at + 7000, &[("h", at + 7000, HISTOGRAM | 4)]));
+        assert!(node.write_ha_replica_samples("a", at, &[("h", at, HISTOGRAM | 4)]));
+        assert!(node.write_ha_replica_samples("b", at + 7000, &[("h", at + 7000, HISTOGRAM | 4)]));
     }
     assert_eq!(node.stored_sample_seconds("h"), [0, 15, 30]);
 }
@@ -229,12 +246,18 @@ fn ha_pair_histograms_are_deduplicated() {
 fn ha_deadlock_across_two_shards_is_resolved_by_replica_name() {
     let mut shard_of_a = node_with_steady_ha_pair();
     let mut shard_of_b = Node::new();
-    assert!([7, 22, 37].into_iter().all(|at| shard_of_b.send_scrape("b", at, at)));
-    assert!(!shard_of_a.send_scrape("b", 67, 67) && !shard_of_b.send_scrape("a", 67, 60));
-    assert!(!shard_of_a.send_scrape("b", 77, 67) && shard_of_b.send_scrape("a", 77, 60));
-    assert!(shard_of_a.send_scrape("a", 77, 60) && shard_of_a.send_scrape("b", 78, 67));
+    assert!([7, 22, 37].into_iter().all(|at| shard_of_b.write_ha_replica_scrape("b", at, at)));
+    assert!(
+        !shard_of_a.write_ha_replica_scrape("b", 67, 67) && !shard_of_b.write_ha_replica_scrape("a", 67, 60)
+    );
+    assert!(
+        !shard_of_a.write_ha_replica_scrape("b", 77, 67) && shard_of_b.write_ha_replica_scrape("a", 77, 60)
+    );
+    assert!(
+        shard_of_a.write_ha_replica_scrape("a", 77, 60) && shard_of_a.write_ha_replica_scrape("b", 78, 67)
+    );
     assert_eq!(
-        [shard_of_a.active_replica(), shard_of_b.active_replica()],
+        [shard_of_a.active_ha_replica(), shard_of_b.active_ha_replica()],
         [Some("a".into()), Some("a".into())]
     );
 }
@@ -244,9 +267,9 @@ fn standby_only_series_is_stored_from_its_second_sample() {
     let mut node = node_with_steady_ha_pair();
     for at in [60, 75, 90] {
         let standby_time = (at + 7) * SECOND;
-        assert!(node.send_scrape("a", at, at));
+        assert!(node.write_ha_replica_scrape("a", at, at));
         for _retry in 0..2 {
-            assert!(node.send_samples(
+            assert!(node.write_ha_replica_samples(
                 "b",
                 standby_time,
                 &[("own", standby_time, 0), ("x_total", standby_time, 0)]
@@ -271,7 +294,7 @@ fn simulate_series_change(change_at: i64, failure_at: i64) -> Node {
             if exposed(*at - 15) != exposed(*at) {
                 scrape.push((exposed(*at - 15), *at * SECOND, STALE_NAN_BITS));
             }
-            if node.send_samples(replica, now * SECOND, &scrape) {
+            if node.write_ha_replica_samples(replica, now * SECOND, &scrape) {
                 *at += 15;
             }
         }
@@ -287,7 +310,7 @@ fn a_series_and_its_successor_are_never_live_together() {
         [50, 55].into_iter().flat_map(|at| [20, 35, 46, 61, 106, 999].map(|death| (at, death)))
     {
         let node = simulate_series_change(change, death);
-        assert_eq!(node.active_replica().as_deref(), Some(if death < 240 { "b" } else { "a" }));
+        assert_eq!(node.active_ha_replica().as_deref(), Some(if death < 240 { "b" } else { "a" }));
         let stored = [node.stored_samples("old"), node.stored_samples("new")];
         for at in (0..240).map(|at| at * SECOND) {
             let newest = stored.iter().filter_map(|samples| samples.iter().rfind(|sample| sample.0 <= at));
@@ -301,10 +324,10 @@ fn a_series_and_its_successor_are_never_live_together() {
 fn staleness_marker_from_a_failed_standby_scrape_is_never_stored() {
     let mut node = node_with_steady_ha_pair();
     assert!(
-        node.send_scrape("a", 60, 60)
-            && node.send_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)])
+        node.write_ha_replica_scrape("a", 60, 60)
+            && node.write_ha_replica_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)])
     );
-    assert!([75, 90, 105].into_iter().all(|at| node.send_scrape("a", at, at)));
+    assert!([75, 90, 105].into_iter().all(|at| node.write_ha_replica_scrape("a", at, at)));
     assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 60, 75, 90, 105]);
 }
 
@@ -312,18 +335,22 @@ fn staleness_marker_from_a_failed_standby_scrape_is_never_stored() {
 fn retries_of_the_active_replica_do_not_delay_a_failover() {
     let mut node = node_with_steady_ha_pair();
     for now in 67..78 {
-        assert!(node.send_scrape("a", now, 45) && !node.send_scrape("b", now, 67));
+        assert!(node.write_ha_replica_scrape("a", now, 45) && !node.write_ha_replica_scrape("b", now, 67));
     }
-    assert!(node.send_scrape("a", 78, 45) && node.send_scrape("b", 78, 67));
+    assert!(node.write_ha_replica_scrape("a", 78, 45) && node.write_ha_replica_scrape("b", 78, 67));
 }
 
 #[test]
 fn standby_continues_a_new_series_after_a_leader_change() {
     let mut node = Node::new();
-    assert!(node.send_scrape("a", 0, 0) && node.send_scrape("b", 3, 3));
+    assert!(node.write_ha_replica_scrape("a", 0, 0) && node.write_ha_replica_scrape("b", 3, 3));
     node.begin_new_term();
-    assert!(node.send_scrape("a", 10, 10) && node.send_scrape("b", 13, 13));
-    assert!(!node.send_scrape("b", 23, 23) && node.send_scrape("b", 34, 23) && node.send_scrape("b", 34, 33));
+    assert!(node.write_ha_replica_scrape("a", 10, 10) && node.write_ha_replica_scrape("b", 13, 13));
+    assert!(
+        !node.write_ha_replica_scrape("b", 23, 23)
+            && node.write_ha_replica_scrape("b", 34, 23)
+            && node.write_ha_replica_scrape("b", 34, 33)
+    );
     assert_eq!(node.stored_sample_seconds("x_total"), [0, 23, 33]);
 }
 
@@ -331,7 +358,11 @@ fn standby_continues_a_new_series_after_a_leader_change() {
 /// s, in one request with the samples `others`.
 fn ha_pair_with_staleness_marker(others: &[(&str, i64, u64)]) -> Node {
     let mut node = node_with_steady_ha_pair();
-    assert!(node.send_samples("a", 60_000, &[&[("x_total", 60_000, STALE_NAN_BITS)], others].concat()));
+    assert!(node.write_ha_replica_samples(
+        "a",
+        60_000,
+        &[&[("x_total", 60_000, STALE_NAN_BITS)], others].concat()
+    ));
     node
 }
 
@@ -342,8 +373,8 @@ fn staleness_marker_is_stored_immediately_only_if_the_scrape_succeeded() {
         [("up", 0, false), ("scrape_duration_seconds", one, false), ("up", one, true), ("successor", 0, true)]
     {
         let mut earlier = node_with_steady_ha_pair();
-        assert!(earlier.send_samples("a", 60_000, &[(name, 60_000, bits)]));
-        assert!(earlier.send_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
+        assert!(earlier.write_ha_replica_samples("a", 60_000, &[(name, 60_000, bits)]));
+        assert!(earlier.write_ha_replica_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
         for node in [ha_pair_with_staleness_marker(&[(name, 60_000, bits)]), earlier] {
             assert_eq!(node.stored_sample_seconds("x_total").contains(&60), is_stored, "{name}");
         }
@@ -351,13 +382,13 @@ fn staleness_marker_is_stored_immediately_only_if_the_scrape_succeeded() {
 }
 
 #[test]
-fn deferred_marker_is_stored_once_the_standby_confirms_it_or_stops_writing() {
+fn deferred_staleness_marker_is_stored_once_the_standby_confirms_it_or_stops_writing() {
     let mut confirmed = ha_pair_with_staleness_marker(&[]);
     for _retry in 0..2 {
-        assert!(confirmed.send_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
+        assert!(confirmed.write_ha_replica_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
     }
     let mut alone = ha_pair_with_staleness_marker(&[]);
-    assert!([75_000, 90_000].into_iter().all(|at| alone.send_samples("a", at, &[("up", at, 0)])));
+    assert!([75_000, 90_000].into_iter().all(|at| alone.write_ha_replica_samples("a", at, &[("up", at, 0)])));
     for node in [confirmed, alone] {
         assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 60]);
         assert!(node.stored_samples("x_total")[4].1.is_nan());
@@ -413,7 +444,7 @@ proptest! {
                 // samples per request.
                 while fault.is_none() && (second + 2 * number as i64) % 5 == 0 && !queue.is_empty() {
                     let request: Vec<_> = queue.iter().take(3).copied().collect();
-                    if !node.send_samples(replica, now, &request) {
+                    if !node.write_ha_replica_samples(replica, now, &request) {
                         break;
                     }
                     queue.drain(..request.len());

@@ -38,9 +38,10 @@ fn assert_label_queries_match_samples(node: &Node, range: TimeRange, matchers: &
 
 fn delete_series(node: &mut Node, i: usize, range: TimeRange) {
     let matchers = vec![Matcher::equal("__name__", format!("m{i}"))];
-    let entry = node.shard.plan_delete(&TenantId::anonymous(), &[matchers], range, node.now).unwrap();
+    let entry =
+        node.shard.build_delete_samples_entry(&TenantId::anonymous(), &[matchers], range, node.now).unwrap();
     if !entry.is_empty() {
-        node.commit_entry(entry);
+        node.append_and_apply_log_entry(entry);
     }
 }
 
@@ -50,7 +51,7 @@ fn inline_reads_give_up_if_they_would_block_or_take_long() {
     // Use values for which `build_batch` adds no start timestamps.
     let samples: Vec<_> = (1..=40).map(|k| (START + k, 7)).collect();
     for sample in &samples {
-        node.write_batch(build_batch(&[(0, vec![*sample]), (1, vec![*sample])], None));
+        node.write_batch(build_shard_write_batch(&[(0, vec![*sample]), (1, vec![*sample])], None));
     }
 
     let reader = node.shard.series_reader();
@@ -65,11 +66,14 @@ fn inline_reads_give_up_if_they_would_block_or_take_long() {
             }
             Ok::<_, model::Failure>(count)
         };
-        request.budget.try_inline(allowance, read).map(Result::unwrap)
+        request.budget.try_run_on_shared_thread(allowance, read).map(Result::unwrap)
     };
     let values = |until| {
-        let request = select_request(Vec::new(), TimeRange::closed(START, START + until));
-        request.budget.try_inline(100, || reader.label_values(&request, "__name__", 0)).map(Result::unwrap)
+        let request = select_request(Vec::new(), TimeRange::from_inclusive_bounds(START, START + until));
+        request
+            .budget
+            .try_run_on_shared_thread(100, || reader.label_values(&request, "__name__", 0))
+            .map(Result::unwrap)
     };
 
     node.shard.flush().unwrap();
@@ -90,11 +94,14 @@ fn inline_reads_give_up_if_they_would_block_or_take_long() {
 #[test]
 fn label_value_is_found_if_one_series_among_thousands_has_samples() {
     let mut node = Node::new();
-    node.write_batch(build_batch(&[(10, vec![(START + 1, 7), (START + 5, 7), (START + 9, 7)])], None));
+    node.write_batch(build_shard_write_batch(
+        &[(10, vec![(START + 1, 7), (START + 5, 7), (START + 9, 7)])],
+        None,
+    ));
     let ended_or_later = |i: usize| (i, vec![(START + if i.is_multiple_of(2) { 1 } else { 9 }, 7)]);
-    node.write_batch(build_batch(&(11..5000).map(ended_or_later).collect::<Vec<_>>(), None));
+    node.write_batch(build_shard_write_batch(&(11..5000).map(ended_or_later).collect::<Vec<_>>(), None));
     for (time, jobs) in [(5, vec!["b"]), (6, Vec::new())] {
-        let range = TimeRange::closed(START + time, START + time);
+        let range = TimeRange::from_inclusive_bounds(START + time, START + time);
         assert_eq!(
             node.shard.series_reader().label_values(&select_request(Vec::new(), range), "job", 0).unwrap(),
             jobs
@@ -120,19 +127,19 @@ proptest! {
             let timestamp = START + 60_000 + k * hour;
             node.now = node.now.max(timestamp);
             match action {
-                0 => delete_series(&mut node, i, TimeRange::closed(timestamp - 5 * hour, timestamp + 60_000)),
+                0 => delete_series(&mut node, i, TimeRange::from_inclusive_bounds(timestamp - 5 * hour, timestamp + 60_000)),
                 1 => delete_series(&mut node, i, TimeRange::ALL),
                 2 => drop(node.shard.flush().unwrap()),
                 3 => while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {},
                 4 => drop(node.shard.purge_deleted_samples().unwrap()),
                 5 => {
-                    let entry = node.shard.plan_evict_idle(node.now - 50 * hour, 100, node.now);
+                    let entry = node.shard.build_evict_idle_series_entry(node.now - 50 * hour, 100, node.now);
                     if !entry.is_empty() {
-                        node.commit_entry(entry);
+                        node.append_and_apply_log_entry(entry);
                     }
                 }
-                6 => drop(node.write_batch(build_batch(&[(i, vec![(timestamp, 5), (timestamp + 60_000, STALE_NAN_BITS)])], None))),
-                _ => drop(node.write_batch(build_batch(&[(i, vec![(timestamp, k as u64), (timestamp + 60_000, 1)])], None))),
+                6 => drop(node.write_batch(build_shard_write_batch(&[(i, vec![(timestamp, 5), (timestamp + 60_000, STALE_NAN_BITS)])], None))),
+                _ => drop(node.write_batch(build_shard_write_batch(&[(i, vec![(timestamp, k as u64), (timestamp + 60_000, 1)])], None))),
             }
         }
 
@@ -154,7 +161,7 @@ fn series_that_ended_leave_memory_within_the_day() {
         node.now = START + 3_600_000 + k * 15_000;
         let mut listed = all_series(k as u64 + 1, node.now);
         listed.extend((0..5).map(|i| (i, vec![(node.now, 7)])));
-        node.write_batch(build_batch(&listed, None));
+        node.write_batch(build_shard_write_batch(&listed, None));
     }
     let original = node.query_samples(all_series_matchers(), TimeRange::ALL);
     assert_eq!(original.len(), 2005);
@@ -163,7 +170,10 @@ fn series_that_ended_leave_memory_within_the_day() {
     let advance_minutes = |node: &mut Node, minutes: i64| {
         node.now += minutes * 60_000;
         let now = node.now;
-        node.write_batch(build_batch(&(0..5).map(|i| (i, vec![(now, 8)])).collect::<Vec<_>>(), None));
+        node.write_batch(build_shard_write_batch(
+            &(0..5).map(|i| (i, vec![(now, 8)])).collect::<Vec<_>>(),
+            None,
+        ));
         node.shard.flush().unwrap();
         while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
     };
@@ -172,9 +182,9 @@ fn series_that_ended_leave_memory_within_the_day() {
     let before = node.shard.memory_bytes();
     let idle = node.now - 600_000;
     while let Some(entry) =
-        Some(node.shard.plan_evict_idle(idle, 1000, node.now)).filter(|entry| !entry.is_empty())
+        Some(node.shard.build_evict_idle_series_entry(idle, 1000, node.now)).filter(|entry| !entry.is_empty())
     {
-        node.commit_entry(entry);
+        node.append_and_apply_log_entry(entry);
     }
     let in_head = |node: &Node| node.shard.state.read().head.series.len();
     assert_eq!(in_head(&node), 2005);
@@ -201,7 +211,7 @@ fn series_that_ended_leave_memory_within_the_day() {
     // One evicted series is written again and another is deleted. Neither a crash nor the end of
     // the day changes the query result.
     let now = node.now;
-    node.write_batch(build_batch(&[(2500, vec![(now, 9)])], None));
+    node.write_batch(build_shard_write_batch(&[(2500, vec![(now, 9)])], None));
     delete_series(&mut node, 2600, TimeRange::ALL);
     let expected = node.query_samples(all_series_matchers(), TimeRange::ALL);
     assert_eq!((expected.len(), expected[&series_labels(2500)].len()), (2004, 5));
@@ -211,7 +221,7 @@ fn series_that_ended_leave_memory_within_the_day() {
     node.shard.flush().unwrap();
     assert_eq!(node.shard.purge_deleted_samples().unwrap().skipped_pages, 0);
     node.now += 2 * DAY_MS;
-    node.advance_clock();
+    node.advance_shard_clock();
     node.shard.flush().unwrap();
     while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
     assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), expected);
@@ -231,7 +241,7 @@ fn ended_series_of_an_idle_shard_leave_memory() {
             node.now = START + 3_600_000 + k * 15_000;
             let now = node.now;
             let value = if k == 4 { STALE_NAN_BITS } else { 7 };
-            node.write_batch(build_batch(
+            node.write_batch(build_shard_write_batch(
                 &(2000..4000).map(|i| (i, vec![(now, value)])).collect::<Vec<_>>(),
                 None,
             ));
@@ -243,11 +253,12 @@ fn ended_series_of_an_idle_shard_leave_memory() {
             let mut entries = 0;
             loop {
                 let ended = node.now - 120_000;
-                let entry = node.shard.plan_evict_idle_and_ended(i64::MIN, ended, 1000, node.now);
+                let entry =
+                    node.shard.build_evict_idle_and_stale_series_entry(i64::MIN, ended, 1000, node.now);
                 if entry.is_empty() {
                     return entries;
                 }
-                node.commit_entry(entry);
+                node.append_and_apply_log_entry(entry);
                 entries += 1;
             }
         };
@@ -267,7 +278,10 @@ fn ended_series_of_an_idle_shard_leave_memory() {
 
         node.now += 60_000;
         assert_eq!((evict(&mut node), evict(&mut node)), (1, 0), "one entry settles the evictions");
-        assert!(flushed_between || node.shard.flush_stats().sealed_bytes > 2000 << 10, "worth a flush");
+        assert!(
+            flushed_between || node.shard.unflushed_data_stats().sealed_bytes > 2000 << 10,
+            "worth a flush"
+        );
         node.shard.flush().unwrap();
         assert_eq!(series_in_memory(&node), 0);
         assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), original);
@@ -284,24 +298,24 @@ fn tombstones_are_kept_while_compaction_fails() {
     for k in 0..100i64 {
         node.now = START + k * 15_000;
         let now = node.now;
-        node.write_batch(build_batch(&[(0, vec![(now, 1)]), (1, vec![(now, 2)])], None));
+        node.write_batch(build_shard_write_batch(&[(0, vec![(now, 1)]), (1, vec![(now, 2)])], None));
     }
     node.shard.flush().unwrap();
     delete_series(&mut node, 0, TimeRange::ALL);
     node.shard.flush().unwrap();
 
     let deletions = |node: &Node| node.kv.list_keys(Family::State).iter().filter(|key| key[4] == 5).count();
-    node.kv.set_faults(Faults { compact_fails: true, ..Faults::default() });
+    node.kv.set_injected_faults(Faults { compact_fails: true, ..Faults::default() });
     for _ in 0..2 {
         node.shard.purge_deleted_samples().unwrap_err();
         assert_eq!(deletions(&node), 1);
     }
 
     node.crash_and_recover();
-    node.kv.set_faults(Faults { compact_fails: true, ..Faults::default() });
+    node.kv.set_injected_faults(Faults { compact_fails: true, ..Faults::default() });
     node.shard.purge_deleted_samples().unwrap_err();
 
-    node.kv.set_faults(Faults::default());
+    node.kv.set_injected_faults(Faults::default());
     assert_eq!(node.shard.purge_deleted_samples().unwrap().deletions, 1);
     assert_eq!(deletions(&node), 0);
     assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL).len(), 1);
@@ -310,15 +324,18 @@ fn tombstones_are_kept_while_compaction_fails() {
 #[test]
 fn writes_and_flushes_continue_while_a_query_reads_the_index() {
     let mut node = Node::new();
-    node.write_batch(build_batch(&[(0, vec![(START, 1)])], None));
-    let (_, index) = node.shard.state.read().head.tenant_index(&TenantId::anonymous()).unwrap();
+    node.write_batch(build_shard_write_batch(&[(0, vec![(START, 1)])], None));
+    let (_, index) = node.shard.state.read().head.tenant_label_index(&TenantId::anonymous()).unwrap();
 
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
-        let _query = index.read();
+        let _query = index.read_lock_index();
         scope.spawn(|| {
             for timestamp in [START + 1, START + 2] {
-                node.write_batch(build_batch(&[(0, vec![(timestamp, 2)]), (1, vec![(timestamp, 2)])], None));
+                node.write_batch(build_shard_write_batch(
+                    &[(0, vec![(timestamp, 2)]), (1, vec![(timestamp, 2)])],
+                    None,
+                ));
             }
             sender.send(node.shard.flush().is_ok()).unwrap();
         });

@@ -9,13 +9,15 @@ use model::{Epoch, SeriesRef, TimeRange};
 use super::*;
 
 #[test]
-fn refs_are_validated_and_stable_across_restarts() {
+fn series_refs_are_validated_and_stable_across_restarts() {
     let mut node = Node::new();
-    let report = node.write_batch(build_batch(&[(0, vec![(START, 1)]), (6, vec![(START, 2)])], None));
+    let report =
+        node.write_batch(build_shard_write_batch(&[(0, vec![(START, 1)]), (6, vec![(START, 2)])], None));
     assert_eq!(report.incarnation, 1);
     let refs: Vec<SeriesRef> = report.refs.iter().map(|r| r.unwrap()).collect();
     let batch_by_refs = |timestamp: i64, incarnation, checksum| {
-        let mut request = build_batch(&[(0, vec![(timestamp, 1)]), (6, vec![(timestamp, 2)])], None);
+        let mut request =
+            build_shard_write_batch(&[(0, vec![(timestamp, 1)]), (6, vec![(timestamp, 2)])], None);
         request.series = refs.iter().map(|r| ShardSeries::Known(*r)).collect();
         (request.incarnation, request.known_series_checksum) = (incarnation, checksum);
         request
@@ -37,7 +39,7 @@ fn refs_are_validated_and_stable_across_restarts() {
         node.try_write_batch(batch_by_refs(START + 2, 1, checksum)),
         Err(ShardWriteError::UnknownRefs)
     ));
-    let again = node.write_batch(build_batch(&[(0, vec![(START, 1)])], None));
+    let again = node.write_batch(build_shard_write_batch(&[(0, vec![(START, 1)])], None));
     assert_eq!(again.refs, [Some(refs[0])], "refs are stable across restarts");
     assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL).len(), 2);
 }
@@ -45,12 +47,14 @@ fn refs_are_validated_and_stable_across_restarts() {
 #[test]
 fn epochs_and_placement_ranges_are_enforced() {
     let mut node = Node::new();
-    let entry = node.shard.plan_placement_range(Epoch(4), 0, 70, START);
-    node.commit_entry(entry);
-    assert_eq!(node.shard.placement_range(), Some((Epoch(4), 0, 70)));
+    let entry = node.shard.build_shard_key_range_entry(Epoch(4), 0, 70, START);
+    node.append_and_apply_log_entry(entry);
+    assert_eq!(node.shard.placement_key_range(), Some((Epoch(4), 0, 70)));
 
-    let batch_in_epoch =
-        |epoch, i| ShardBatch { epoch: Epoch(epoch), ..build_batch(&[(i, vec![(START, 1)])], None) };
+    let batch_in_epoch = |epoch, i| ShardBatch {
+        epoch: Epoch(epoch),
+        ..build_shard_write_batch(&[(i, vec![(START, 1)])], None)
+    };
     assert!(matches!(
         node.try_write_batch(batch_in_epoch(3, 1)),
         Err(ShardWriteError::WrongOwner { epoch: Epoch(4) })
@@ -63,10 +67,10 @@ fn epochs_and_placement_ranges_are_enforced() {
 
     // A write that is planned before the shard's placement range changes, but applied afterwards,
     // is rejected.
-    let plan = node.shard.plan_entry(&[Arc::new(batch_in_epoch(4, 2))], START);
-    let entry = node.shard.plan_placement_range(Epoch(5), 0, 70, START);
-    node.commit_entry(entry);
-    let reports = node.commit_entry(plan.entry);
+    let plan = node.shard.plan_raft_write_entry(&[Arc::new(batch_in_epoch(4, 2))], START);
+    let entry = node.shard.build_shard_key_range_entry(Epoch(5), 0, 70, START);
+    node.append_and_apply_log_entry(entry);
+    let reports = node.append_and_apply_log_entry(plan.entry);
     assert_eq!(reports[0].rejected.get(&RejectReason::Fenced), Some(&1));
     assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL).len(), 1);
 }

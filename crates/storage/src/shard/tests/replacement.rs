@@ -18,18 +18,19 @@ fn stored_values(source: &dyn SeriesSource, name: &str) -> Vec<f64> {
     values
 }
 
-fn begin_replacement(node: &mut Node, id: u64, labels: &[(&str, &str)], range: TimeRange) {
+fn begin_sample_replacement(node: &mut Node, id: u64, labels: &[(&str, &str)], range: TimeRange) {
     let series = [Labels::from_pairs(labels.iter().copied()).unwrap()];
-    let entry = node.shard.plan_begin_replacement(id, &TenantId::anonymous(), &series, range, node.now);
-    node.commit_entry(entry.unwrap());
+    let entry =
+        node.shard.build_sample_replacement_begin_entry(id, &TenantId::anonymous(), &series, range, node.now);
+    node.append_and_apply_log_entry(entry.unwrap());
 }
 
-fn end_replacement(node: &mut Node, id: u64) {
-    node.commit_entry(node.shard.plan_end_replacement(id, node.now));
+fn end_sample_replacement(node: &mut Node, id: u64) {
+    node.append_and_apply_log_entry(node.shard.build_sample_replacement_end_entry(id, node.now));
 }
 
 #[test]
-fn repeated_replacements_survive_flushes_crashes_cleaning_and_sealing() {
+fn repeated_sample_replacements_survive_flushes_crashes_purges_and_compaction() {
     let mut node = Node::new();
     let mut expected = Vec::new();
     for round in 0..120_usize {
@@ -38,48 +39,49 @@ fn repeated_replacements_survive_flushes_crashes_cleaning_and_sealing() {
         expected.push(0.5);
 
         let first = round.saturating_sub(round * 7 % 50);
-        let range = TimeRange::closed(time(first), time(round));
-        begin_replacement(&mut node, round as u64, &[("__name__", "m"), ("instance", "a")], range);
+        let range = TimeRange::from_inclusive_bounds(time(first), time(round));
+        begin_sample_replacement(&mut node, round as u64, &[("__name__", "m"), ("instance", "a")], range);
         write_floats(&mut node, "m", &Vec::from_iter((first..=round).map(|at| (time(at), round as f64))));
-        end_replacement(&mut node, round as u64);
+        end_sample_replacement(&mut node, round as u64);
         expected[first..].fill(round as f64);
 
         match round % 11 {
             2 | 7 => drop(node.shard.flush().unwrap()),
             4 => node.crash_and_recover(),
             8 => assert_eq!(node.shard.purge_deleted_samples().unwrap().skipped_pages, 0),
-            9 => node.run_maintenance(),
+            9 => node.run_all_shard_maintenance_steps(),
             _ => {}
         }
         assert_eq!(stored_values(&*node.shard.series_reader(), "m"), expected, "round {round}");
     }
-    assert_eq!(stored_values(&*node.new_follower().shard.series_reader(), "m"), expected);
+    assert_eq!(stored_values(&*node.new_replica_from_log_replay().shard.series_reader(), "m"), expected);
 
     node.now += DAY_MS;
-    node.seal_days();
+    node.write_past_days_to_day_files();
     node.shard.purge_deleted_samples().unwrap();
     assert_eq!(stored_values(&*node.shard.series_reader(), "m"), expected);
     assert!(node.shard.state.read().head.tombstones.is_empty());
 }
 
 #[test]
-fn a_read_during_a_replacement_returns_the_new_samples() {
+fn a_read_during_a_sample_replacement_waits_for_the_new_samples() {
     let mut node = Node::new();
     write_floats(&mut node, "m", &[(START, 1.0)]);
     write_floats(&mut node, "other", &[(START, 5.0)]);
-    begin_replacement(&mut node, 1, &[("__name__", "m"), ("instance", "a")], TimeRange::ALL);
+    begin_sample_replacement(&mut node, 1, &[("__name__", "m"), ("instance", "a")], TimeRange::ALL);
 
     let reader = node.shard.series_reader();
     let inline_request = select_request(vec![Matcher::equal("__name__", "m")], TimeRange::ALL);
-    let has_failed =
-        inline_request.budget.try_inline(u64::MAX - 1, || reader.select(&inline_request).is_err());
+    let has_failed = inline_request
+        .budget
+        .try_run_on_shared_thread(u64::MAX - 1, || reader.select(&inline_request).is_err());
     assert_ne!(has_failed, Some(false), "the read has to wait");
     assert_eq!(stored_values(&*reader, "other"), [5.0]);
 
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| stored_values(&*reader, "m"));
         write_floats(&mut node, "m", &[(START, 2.0)]);
-        end_replacement(&mut node, 1);
+        end_sample_replacement(&mut node, 1);
         assert_eq!(waiting.join().unwrap(), [2.0]);
     });
 }
@@ -88,8 +90,8 @@ fn a_read_during_a_replacement_returns_the_new_samples() {
 fn replacement_affects_only_series_with_exactly_the_given_labels() {
     let mut node = Node::new();
     write_floats(&mut node, "m", &[(START, 1.0)]);
-    begin_replacement(&mut node, 1, &[("__name__", "m")], TimeRange::ALL);
-    end_replacement(&mut node, 1);
+    begin_sample_replacement(&mut node, 1, &[("__name__", "m")], TimeRange::ALL);
+    end_sample_replacement(&mut node, 1);
     assert_eq!(stored_values(&*node.shard.series_reader(), "m"), [1.0]);
 }
 
@@ -97,16 +99,16 @@ fn replacement_affects_only_series_with_exactly_the_given_labels() {
 fn a_staleness_marker_among_the_new_samples_is_stored() {
     let mut node = Node::new();
     write_floats(&mut node, "m", &[(START - 2000, 1.0), (START - 1000, 1.0), (START, 1.0)]);
-    begin_replacement(
+    begin_sample_replacement(
         &mut node,
         1,
         &[("__name__", "m"), ("instance", "a")],
-        TimeRange::closed(START - 1000, START),
+        TimeRange::from_inclusive_bounds(START - 1000, START),
     );
     let samples = vec![(START - 1000, model::stale_nan()), (START, 2.0)];
     let batch = float_batch([("m".to_owned(), "a".to_owned(), samples)]);
     node.write_batch(ShardBatch { origin: model::seam::WriteOrigin::Rule, ..batch });
-    end_replacement(&mut node, 1);
+    end_sample_replacement(&mut node, 1);
     let stored = stored_values(&*node.shard.series_reader(), "m");
     assert!(matches!(stored[..], [1.0, marker, 2.0] if model::is_stale(marker)), "{stored:?}");
 }

@@ -17,8 +17,8 @@ fn write_daily_samples(node: &mut Node, tenant: &str, name: &str, days: std::ops
 
 /// Returns the sample count of each metric over the first `days` days, formatted as `name=count `.
 /// Asserts that label and series queries find the same metrics.
-fn describe_metric_counts(node: &Node, tenant: &str, days: i64) -> String {
-    let range = TimeRange::closed(FIRST_DAY_START, FIRST_DAY_START + days * DAY_MS - 2);
+fn format_sample_counts_per_metric(node: &Node, tenant: &str, days: i64) -> String {
+    let range = TimeRange::from_inclusive_bounds(FIRST_DAY_START, FIRST_DAY_START + days * DAY_MS - 2);
     let request = SelectRequest {
         tenant: TenantId::new(tenant).unwrap(),
         ..select_request(all_series_matchers(), range)
@@ -49,16 +49,16 @@ fn first_matching_retention_rule_applies_to_memory_pages_and_day_files() {
 
     let check = |node: &Node| {
         assert_eq!(
-            [describe_metric_counts(node, "t1", 5), describe_metric_counts(node, "t2", 5)],
+            [format_sample_counts_per_metric(node, "t1", 5), format_sample_counts_per_metric(node, "t2", 5)],
             ["long=5 other=4 short=2 ", "long=5 other=1 short=1 "]
         );
         assert_eq!(
-            [describe_metric_counts(node, "t1", 3), describe_metric_counts(node, "t2", 3)],
+            [format_sample_counts_per_metric(node, "t1", 3), format_sample_counts_per_metric(node, "t2", 3)],
             ["long=3 other=2 ", "long=3 "]
         );
     };
 
-    for store in [|_: &mut Node| (), Node::complete_past_days, Node::seal_days] {
+    for store in [|_: &mut Node| (), Node::make_past_days_sealable, Node::write_past_days_to_day_files] {
         let mut node = Node { now: FIRST_DAY_START + 6 * DAY_MS, ..Node::new() };
         for (tenant, name) in
             ["t1", "t2"].into_iter().flat_map(|tenant| ["long", "short", "other"].map(|name| (tenant, name)))
@@ -68,21 +68,26 @@ fn first_matching_retention_rule_applies_to_memory_pages_and_day_files() {
         write_daily_samples(&mut node, "t1", "ended", 0..1);
         store(&mut node);
 
-        node.commit_entry(node.shard.plan_series_floors(&floors, node.now));
+        node.append_and_apply_log_entry(node.shard.build_per_series_retention_entry(&floors, node.now));
         check(&node);
         assert_eq!(
             write_daily_samples(&mut node, "t1", "short", 0..5).rejected,
             [(RejectReason::TooOld, 3)].into()
         );
 
-        node.seal_days();
+        node.write_past_days_to_day_files();
         assert_eq!(node.shard.metrics.expired_samples.get(), 13);
         node.kv.flush().unwrap();
         node.crash_and_recover();
-        assert!(node.shard.plan_series_floors(&floors, node.now).is_empty(), "the floors are stored");
+        assert!(
+            node.shard.build_per_series_retention_entry(&floors, node.now).is_empty(),
+            "the floors are stored"
+        );
         check(&node);
 
-        node.commit_entry(node.shard.plan_series_floors(&SeriesFloors::default(), node.now));
+        node.append_and_apply_log_entry(
+            node.shard.build_per_series_retention_entry(&SeriesFloors::default(), node.now),
+        );
         let all = SelectRequest {
             tenant: TenantId::new("t1").unwrap(),
             ..select_request(all_series_matchers(), TimeRange::ALL)
@@ -96,7 +101,7 @@ fn first_matching_retention_rule_applies_to_memory_pages_and_day_files() {
 }
 
 /// Returns a node with five days of the metrics `long` and `short`, and the first day of `ended`.
-fn node_with_five_days() -> Node {
+fn node_with_five_days_of_samples() -> Node {
     let mut node = Node { now: FIRST_DAY_START + 6 * DAY_MS, ..Node::new() };
     write_daily_samples(&mut node, "t1", "long", 0..5);
     write_daily_samples(&mut node, "t1", "short", 0..5);
@@ -106,7 +111,7 @@ fn node_with_five_days() -> Node {
 
 /// Returns retention floors that expire the samples before `day` for all metrics except the one
 /// named `long`.
-fn floors_exempting_long_metric(day: i64) -> SeriesFloors {
+fn retention_floors_except_metric_named_long(day: i64) -> SeriesFloors {
     let long = SeriesSelector { tenant: None, matchers: vec![Matcher::equal("__name__", "long")] };
     SeriesFloors(vec![SelectorTable(vec![
         (long, i64::MIN),
@@ -116,44 +121,61 @@ fn floors_exempting_long_metric(day: i64) -> SeriesFloors {
 
 #[test]
 fn extending_retention_does_not_bring_back_expired_samples() {
-    for store in [|_: &mut Node| (), Node::complete_past_days, Node::seal_days] {
-        for remove in [|_: &mut Node| (), Node::seal_days] {
-            let mut node = node_with_five_days();
+    for store in [|_: &mut Node| (), Node::make_past_days_sealable, Node::write_past_days_to_day_files] {
+        for remove in [|_: &mut Node| (), Node::write_past_days_to_day_files] {
+            let mut node = node_with_five_days_of_samples();
             store(&mut node);
-            node.commit_entry(node.shard.plan_retention_floor(FIRST_DAY_START + DAY_MS, node.now));
-            node.commit_entry(node.shard.plan_series_floors(&floors_exempting_long_metric(3), node.now));
+            node.append_and_apply_log_entry(
+                node.shard.build_retention_floor_entry(FIRST_DAY_START + DAY_MS, node.now),
+            );
+            node.append_and_apply_log_entry(
+                node.shard.build_per_series_retention_entry(
+                    &retention_floors_except_metric_named_long(3),
+                    node.now,
+                ),
+            );
             remove(&mut node);
 
-            assert!(node.shard.would_lower_retention_floors(&floors_exempting_long_metric(2)));
-            assert!(!node.shard.would_lower_retention_floors(&floors_exempting_long_metric(4)));
+            assert!(node.shard.would_lower_retention_floors(&retention_floors_except_metric_named_long(2)));
+            assert!(!node.shard.would_lower_retention_floors(&retention_floors_except_metric_named_long(4)));
             for floor in node.shard.distinct_retention_floors() {
-                node.commit_entry(node.shard.plan_delete_expired(floor, node.now));
+                node.append_and_apply_log_entry(
+                    node.shard.build_delete_expired_samples_entry(floor, node.now),
+                );
             }
-            node.commit_entry(node.shard.plan_retention_floor(i64::MIN, node.now));
-            node.commit_entry(node.shard.plan_series_floors(&SeriesFloors::default(), node.now));
-            assert_eq!(describe_metric_counts(&node, "t1", 5), "long=4 short=2 ");
+            node.append_and_apply_log_entry(node.shard.build_retention_floor_entry(i64::MIN, node.now));
+            node.append_and_apply_log_entry(
+                node.shard.build_per_series_retention_entry(&SeriesFloors::default(), node.now),
+            );
+            assert_eq!(format_sample_counts_per_metric(&node, "t1", 5), "long=4 short=2 ");
 
-            // The expired time range accepts imported samples again.
+            // Samples can be imported again into the time range whose samples had expired.
             write_daily_samples(&mut node, "t1", "short", 0..2);
             node.crash_and_recover();
-            node.seal_days();
-            assert_eq!(describe_metric_counts(&node, "t1", 5), "long=4 short=4 ");
+            node.write_past_days_to_day_files();
+            assert_eq!(format_sample_counts_per_metric(&node, "t1", 5), "long=4 short=4 ");
         }
     }
 }
 
 #[test]
 fn expired_series_are_removed_even_when_disk_space_is_low() {
-    let mut node = node_with_five_days();
-    node.seal_days();
+    let mut node = node_with_five_days_of_samples();
+    node.write_past_days_to_day_files();
     let day = FIRST_DAY_START / DAY_MS;
-    let expired = node.shard.expired_bytes(day, &floors_exempting_long_metric(3)).unwrap();
-    assert!(0 < expired && expired < node.shard.day_bytes(day));
+    let expired =
+        node.shard.estimate_expired_series_bytes(day, &retention_floors_except_metric_named_long(3)).unwrap();
+    assert!(0 < expired && expired < node.shard.disk_bytes_of_day(day));
 
     node.shard.compaction.space.available.store(0, Ordering::Relaxed);
-    node.shard.compaction.space.free.store(node.shard.day_bytes(day), Ordering::Relaxed);
-    node.commit_entry(node.shard.plan_series_floors(&floors_exempting_long_metric(3), node.now));
-    node.seal_days();
+    node.shard.compaction.space.free.store(node.shard.disk_bytes_of_day(day), Ordering::Relaxed);
+    node.append_and_apply_log_entry(
+        node.shard.build_per_series_retention_entry(&retention_floors_except_metric_named_long(3), node.now),
+    );
+    node.write_past_days_to_day_files();
     assert_eq!(node.shard.metrics.expired_samples.get(), 4);
-    assert_eq!(node.shard.expired_bytes(day, &floors_exempting_long_metric(3)).unwrap(), 0);
+    assert_eq!(
+        node.shard.estimate_expired_series_bytes(day, &retention_floors_except_metric_named_long(3)).unwrap(),
+        0
+    );
 }

@@ -8,10 +8,13 @@ fn label_values_count_once_however_many_shards_have_them() {
     let other = TenantId::new("other").unwrap();
     for (shard, series) in [(0, 0..5), (1, 5..9)] {
         let mut node = Node::with_store(&kv, &store, shard);
-        node.write_batch(build_batch(&series.map(|i| (i, vec![(START, 1)])).collect::<Vec<_>>(), None));
+        node.write_batch(build_shard_write_batch(
+            &series.map(|i| (i, vec![(START, 1)])).collect::<Vec<_>>(),
+            None,
+        ));
         node.write_batch(ShardBatch {
             tenant: Some(other.clone()),
-            ..build_batch(&[(9 + shard as usize, vec![(5, 1)])], None)
+            ..build_shard_write_batch(&[(9 + shard as usize, vec![(5, 1)])], None)
         });
     }
 
@@ -46,21 +49,21 @@ fn status_reports_chunk_count_and_time_range_before_and_after_flushes() {
     let other = Some(TenantId::new("other").unwrap());
     node.write_batch(ShardBatch {
         tenant: other,
-        ..build_batch(&[(0, (-64..0).map(|k| (START + k, 1)).collect())], None)
+        ..build_shard_write_batch(&[(0, (-64..0).map(|k| (START + k, 1)).collect())], None)
     });
     let samples: Vec<_> = (0..64).map(|k| (START + k, 1)).collect();
-    node.write_batch(build_batch(&[0, 1, 5].map(|i| (i, samples.clone())), None));
+    node.write_batch(build_shard_write_batch(&[0, 1, 5].map(|i| (i, samples.clone())), None));
     assert_eq!(stats(), (9, 0, 63), "two sealed chunks and an open one for each series");
 
     node.shard.flush().unwrap();
     assert_eq!(stats(), (3, 0, 63));
     for offset in [-5, -DAY_MS] {
-        node.write_batch(build_batch(&[(5, vec![(START + offset, 1)])], None));
+        node.write_batch(build_shard_write_batch(&[(5, vec![(START + offset, 1)])], None));
         assert_eq!(stats(), (3, offset, 63));
         node.shard.flush().unwrap();
         assert_eq!([stats(), stats()], [(3, offset, 63); 2]);
     }
 
-    node.commit_entry(node.shard.plan_retention_floor(START + 40, node.now));
+    node.append_and_apply_log_entry(node.shard.build_retention_floor_entry(START + 40, node.now));
     assert_eq!(stats(), (3, 40, 63));
 }

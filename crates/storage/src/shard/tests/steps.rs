@@ -38,7 +38,7 @@ impl Model {
         if bits == STALE_NAN_BITS && timestamp < newest { 0 } else { bits }
     }
 
-    fn apply_scrape(&mut self, mark: ScrapeMark, seen: &BTreeSet<usize>) {
+    fn mark_unscraped_series_stale(&mut self, mark: ScrapeMark, seen: &BTreeSet<usize>) {
         if self.scraped.get(&mark.target).is_some_and(|last| *last >= mark.timestamp) {
             return;
         }
@@ -99,7 +99,7 @@ enum Step {
     AdvanceClock(i64),
 }
 
-fn arb_value() -> impl Strategy<Value = u64> {
+fn arb_sample_value() -> impl Strategy<Value = u64> {
     prop_oneof![
         6 => (0u32..50).prop_map(|v| f64::from(v).to_bits()),
         2 => (0u32..5000).prop_map(|v| (f64::from(v) / 1000.0).to_bits()),
@@ -118,11 +118,11 @@ fn arb_timestamp() -> impl Strategy<Value = i64> {
     ]
 }
 
-fn arb_step() -> impl Strategy<Value = Step> {
+fn arb_shard_operation() -> impl Strategy<Value = Step> {
     prop_oneof![
-        8 => proptest::collection::vec((0..SERIES, proptest::collection::vec((arb_timestamp(), arb_value()), 1..4)), 1..8)
+        8 => proptest::collection::vec((0..SERIES, proptest::collection::vec((arb_timestamp(), arb_sample_value()), 1..4)), 1..8)
             .prop_map(Step::Write),
-        6 => (0u64..3, 0i64..90, proptest::collection::btree_map(0..SERIES, arb_value(), 0..SERIES))
+        6 => (0u64..3, 0i64..90, proptest::collection::btree_map(0..SERIES, arb_sample_value(), 0..SERIES))
             .prop_map(|(target, k, series)| Step::Scrape(target, START + k * 1000, series)),
         1 => Just(Step::Repeat),
         2 => (0..SERIES, 0i64..60, 0i64..60).prop_map(|(i, a, b)| Step::Delete(i, START + a.min(b) * 1000, START + a.max(b) * 1000)),
@@ -165,7 +165,7 @@ fn check_projection_and_digest(node: &Node, range: TimeRange, expected: &BTreeMa
         model::seam::Projection { labels: Some(["instance".to_owned()].into()), newest: true, windows: None };
     let instance = |labels: &Labels| labels.get("instance").map(str::to_owned);
 
-    let mut series = reader.select_projected(&request, &projection).unwrap();
+    let mut series = reader.select_with_projection(&request, &projection).unwrap();
     let mut found = Vec::new();
     let mut data = SeriesData::default();
     while series.next_series(&mut data).unwrap() {
@@ -187,7 +187,8 @@ fn check_projection_and_digest(node: &Node, range: TimeRange, expected: &BTreeMa
 
 fn run_steps_against_model(steps: Vec<Step>) {
     let mut node = Node::new();
-    // Start late enough that no sample is ahead of the clock. A separate test covers that case.
+    // Start the clock late enough that no sample is ahead of it. A separate test covers samples
+    // from the future.
     node.now = START + 90_000_000;
     let mut expected = Model::default();
     let mut last_batch: Option<ShardBatch> = None;
@@ -225,7 +226,7 @@ fn run_steps_against_model(steps: Vec<Step>) {
                     }
                 }
 
-                let request = build_batch(&series, None);
+                let request = build_shard_write_batch(&series, None);
                 let report = node.write_batch(request.clone());
                 if is_unique && !has_evicted {
                     assert_eq!(report.written.samples + report.written.histograms, accepted);
@@ -243,10 +244,10 @@ fn run_steps_against_model(steps: Vec<Step>) {
                     expected.add_sample(*i, timestamp, *bits);
                 }
                 // A sample that is rejected as a duplicate still counts as scraped.
-                expected.apply_scrape(mark, &series.keys().copied().collect());
+                expected.mark_unscraped_series_stale(mark, &series.keys().copied().collect());
                 let series: Vec<_> =
                     series.into_iter().map(|(i, bits)| (i, vec![(timestamp, bits)])).collect();
-                node.write_batch(build_batch(&series, Some(mark)));
+                node.write_batch(build_shard_write_batch(&series, Some(mark)));
                 last_batch = None;
             }
             Step::Repeat => {
@@ -259,20 +260,21 @@ fn run_steps_against_model(steps: Vec<Step>) {
                 }
             }
             Step::Delete(i, from, until) => {
-                let range = TimeRange::closed(from, until);
+                let range = TimeRange::from_inclusive_bounds(from, until);
                 let matchers = vec![Matcher::equal("__name__", format!("m{i}"))];
                 let tenant = TenantId::anonymous();
-                let entry = node.shard.plan_delete(&tenant, &[matchers], range, node.now).unwrap();
+                let entry =
+                    node.shard.build_delete_samples_entry(&tenant, &[matchers], range, node.now).unwrap();
                 if !entry.is_empty() {
-                    node.commit_entry(entry);
+                    node.append_and_apply_log_entry(entry);
                 }
                 expected.samples.entry(i).or_default().retain(|t, _| !range.contains(*t));
                 last_batch = None;
             }
             Step::Evict(before) => {
-                let entry = node.shard.plan_evict_idle(before, 100, node.now);
+                let entry = node.shard.build_evict_idle_series_entry(before, 100, node.now);
                 if !entry.is_empty() {
-                    node.commit_entry(entry);
+                    node.append_and_apply_log_entry(entry);
                     has_evicted = true;
                     for (i, (t, _)) in expected.newest.clone() {
                         if t < before {
@@ -287,24 +289,24 @@ fn run_steps_against_model(steps: Vec<Step>) {
                 node.shard.flush().unwrap();
             }
             Step::FailedFlush => {
-                node.kv.set_faults(Faults { flush_fails: true, ..Faults::default() });
+                node.kv.set_injected_faults(Faults { flush_fails: true, ..Faults::default() });
                 let _ = node.shard.flush();
-                node.kv.set_faults(Faults { disk_full: true, ..Faults::default() });
+                node.kv.set_injected_faults(Faults { disk_full: true, ..Faults::default() });
                 let _ = node.shard.flush();
-                node.kv.set_faults(Faults::default());
+                node.kv.set_injected_faults(Faults::default());
             }
             Step::Compact => while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {},
             Step::Clean => {
                 node.shard.purge_deleted_samples().unwrap();
             }
             Step::Seal(steps) => {
-                node.complete_past_days();
+                node.make_past_days_sealable();
                 (0..steps).all(|_| node.shard.run_maintenance_step(0).unwrap().has_more);
             }
             Step::Crash => node.crash_and_recover(),
             Step::AdvanceClock(ms) => {
                 node.now += ms;
-                node.advance_clock();
+                node.advance_shard_clock();
             }
         }
         assert_reads_match_model(&node, &expected);
@@ -312,12 +314,12 @@ fn run_steps_against_model(steps: Vec<Step>) {
 
     node.now += 3 * DAY_MS;
     node.shard.flush().unwrap();
-    node.seal_days();
+    node.write_past_days_to_day_files();
 
-    let mut other = node.new_follower();
+    let mut other = node.new_replica_from_log_replay();
     assert_eq!(other.shard.state_hash(), node.shard.state_hash(), "equal logs, equal states");
     assert_reads_match_model(&other, &expected);
-    other.seal_days();
+    other.write_past_days_to_day_files();
     for replica in [&node, &other] {
         assert_reads_match_model(replica, &expected);
         assert_eq!(replica.kv.list_keys(Family::Pages), [[0; 0]; 0], "all days are in files");
@@ -329,7 +331,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn shard_matches_model_over_random_steps(steps in proptest::collection::vec(arb_step(), 1..40)) {
+    fn shard_matches_model_over_random_steps(steps in proptest::collection::vec(arb_shard_operation(), 1..40)) {
         run_steps_against_model(steps);
     }
 }
@@ -337,7 +339,7 @@ proptest! {
 /// A target can stop owning a series without writing a staleness marker, if the series has a sample
 /// newer than the scrape that lacks it. That change must survive a restart.
 #[test]
-fn slot_ownership_lost_without_a_row_is_persisted() {
+fn target_losing_a_series_without_a_staleness_marker_survives_a_restart() {
     let at = START + 60_000;
     run_steps_against_model(vec![
         Step::Scrape(1, START, BTreeMap::from([(6, 0)])),
@@ -366,7 +368,7 @@ fn hours_of_scrapes_survive_compaction_and_crashes() {
                 expected.add_sample(*i, samples[0].0, samples[0].1);
             }
             let mark = ScrapeMark { target: target as u64, timestamp };
-            assert!(node.write_batch(build_batch(&series, Some(mark))).rejected.is_empty());
+            assert!(node.write_batch(build_shard_write_batch(&series, Some(mark))).rejected.is_empty());
         }
 
         if k % 20 == 19 {
@@ -393,7 +395,7 @@ fn hours_of_scrapes_survive_compaction_and_crashes() {
 /// The leader plans log entries without waiting for earlier ones to be applied, and some planned
 /// entries are never proposed.
 #[test]
-fn pipelined_and_lost_plans_keep_the_shard_consistent() {
+fn pipelined_and_never_proposed_log_entries_keep_the_shard_consistent() {
     let mut node = Node::new();
     let mut expected = Model::default();
     type PendingEntry = (Vec<u8>, Vec<(usize, i64, u64)>, Option<(ScrapeMark, BTreeSet<usize>)>);
@@ -413,7 +415,8 @@ fn pipelined_and_lost_plans_keep_the_shard_consistent() {
         let samples: Vec<_> = series.iter().map(|(i, v)| (*i, timestamp, code(*v))).collect();
         let request: Vec<_> = samples.iter().map(|(i, t, v)| (*i, vec![(*t, *v)])).collect();
 
-        let plan = node.shard.plan_entry(&[Arc::new(build_batch(&request, mark))], timestamp);
+        let plan =
+            node.shard.plan_raft_write_entry(&[Arc::new(build_shard_write_batch(&request, mark))], timestamp);
         let is_lost = random(20) == 0;
         if !plan.entry.is_empty() && !is_lost {
             pending.push((plan.entry, samples, mark.map(|m| (m, series.keys().copied().collect()))));
@@ -421,12 +424,12 @@ fn pipelined_and_lost_plans_keep_the_shard_consistent() {
 
         while pending.len() > random(4) as usize {
             let (entry, samples, mark) = pending.remove(0);
-            node.commit_entry(entry);
+            node.append_and_apply_log_entry(entry);
             for (i, t, v) in samples {
                 expected.add_sample(i, t, v);
             }
             if let Some((mark, seen)) = mark {
-                expected.apply_scrape(mark, &seen);
+                expected.mark_unscraped_series_stale(mark, &seen);
             }
         }
         if random(40) == 0 {
@@ -435,12 +438,12 @@ fn pipelined_and_lost_plans_keep_the_shard_consistent() {
     }
 
     for (entry, samples, mark) in pending {
-        node.commit_entry(entry);
+        node.append_and_apply_log_entry(entry);
         samples.into_iter().for_each(|(i, t, v)| {
             expected.add_sample(i, t, v);
         });
         if let Some((mark, seen)) = mark {
-            expected.apply_scrape(mark, &seen);
+            expected.mark_unscraped_series_stale(mark, &seen);
         }
     }
 
@@ -463,19 +466,20 @@ fn ended_days_are_sealed_and_stay_readable() {
             for (i, samples) in &series {
                 expected.add_sample(*i, samples[0].0, samples[0].1);
             }
-            node.write_batch(build_batch(&series, None));
+            node.write_batch(build_shard_write_batch(&series, None));
         }
 
-        let entry = node.shard.plan_evict_idle(START - 2 * 3_600_000 + day * DAY_MS, 1000, node.now);
+        let entry =
+            node.shard.build_evict_idle_series_entry(START - 2 * 3_600_000 + day * DAY_MS, 1000, node.now);
         if !entry.is_empty() {
-            node.commit_entry(entry);
+            node.append_and_apply_log_entry(entry);
         }
 
         node.now += 2 * 3_600_000;
-        node.advance_clock();
+        node.advance_shard_clock();
         node.shard.flush().unwrap();
         node.now += 2 * 3_600_000;
-        node.advance_clock();
+        node.advance_shard_clock();
         node.shard.flush().unwrap();
         while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
         assert_reads_match_model(&node, &expected);
@@ -487,7 +491,7 @@ fn ended_days_are_sealed_and_stay_readable() {
         assert!(state.head.series.len() < 10, "evicted series left memory: {}", state.head.series.len());
     }
 
-    let first_day = TimeRange::closed(START - 3_600_000, START);
+    let first_day = TimeRange::from_inclusive_bounds(START - 3_600_000, START);
     let names = node
         .shard
         .series_reader()
@@ -509,10 +513,10 @@ fn ended_days_are_sealed_and_stay_readable() {
     // An out-of-order sample reopens a sealed day.
     let old_timestamp = START - 1_000_000;
     expected.add_sample(11, old_timestamp, 5);
-    node.write_batch(build_batch(&[(11, vec![(old_timestamp, 5)])], None));
+    node.write_batch(build_shard_write_batch(&[(11, vec![(old_timestamp, 5)])], None));
     assert_reads_match_model(&node, &expected);
     node.now += crate::head::arrivals::QUIET_MS;
-    node.advance_clock();
+    node.advance_shard_clock();
     node.shard.flush().unwrap();
     assert_reads_match_model(&node, &expected);
     while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
@@ -520,13 +524,15 @@ fn ended_days_are_sealed_and_stay_readable() {
 
     // The retention floor drops whole days.
     let floor = START + DAY_MS;
-    let entry = node.shard.plan_retention_floor(floor, node.now);
-    node.commit_entry(entry);
+    let entry = node.shard.build_retention_floor_entry(floor, node.now);
+    node.append_and_apply_log_entry(entry);
     node.shard.run_maintenance_step(1 << 20).unwrap();
     let kept = node.query_samples(all_series_matchers(), TimeRange::ALL);
     assert_eq!(kept, expected.samples_in_range(TimeRange { after: floor - 1, until: i64::MAX }));
     assert_eq!(
-        node.write_batch(build_batch(&[(1, vec![(floor - 1, 5)])], None)).rejected.get(&RejectReason::TooOld),
+        node.write_batch(build_shard_write_batch(&[(1, vec![(floor - 1, 5)])], None))
+            .rejected
+            .get(&RejectReason::TooOld),
         Some(&1)
     );
 }
@@ -542,7 +548,7 @@ fn deleted_samples_are_removed_from_disk() {
             expected.add_sample(*i, samples[0].0, samples[0].1);
         }
         node.now = timestamp;
-        node.write_batch(build_batch(&series, None));
+        node.write_batch(build_shard_write_batch(&series, None));
         if k % 50 == 49 {
             node.shard.flush().unwrap();
         }
@@ -556,8 +562,11 @@ fn deleted_samples_are_removed_from_disk() {
     let original_size = size(&node);
     let mut delete = |node: &mut Node, i: usize, range: TimeRange| {
         let matchers = vec![Matcher::equal("__name__", format!("m{i}"))];
-        let entry = node.shard.plan_delete(&TenantId::anonymous(), &[matchers], range, node.now).unwrap();
-        node.commit_entry(entry);
+        let entry = node
+            .shard
+            .build_delete_samples_entry(&TenantId::anonymous(), &[matchers], range, node.now)
+            .unwrap();
+        node.append_and_apply_log_entry(entry);
         expected.samples.entry(i).or_default().retain(|t, _| !range.contains(*t));
     };
 
@@ -576,7 +585,7 @@ fn deleted_samples_are_removed_from_disk() {
 
     // A deleted series can be written again, even at a deleted timestamp.
     expected.add_sample(0, START, 77);
-    assert!(node.write_batch(build_batch(&[(0, vec![(START, 77)])], None)).rejected.is_empty());
+    assert!(node.write_batch(build_shard_write_batch(&[(0, vec![(START, 77)])], None)).rejected.is_empty());
     assert_reads_match_model(&node, &expected);
 
     node.shard.flush().unwrap();
@@ -598,7 +607,8 @@ fn shard_recovers_from_a_clock_that_was_ahead() {
         for (i, samples) in &listed {
             expected.add_sample(*i, timestamp, samples[0].1);
         }
-        let report = node.write_batch(build_batch(&listed, Some(ScrapeMark { target: 1, timestamp })));
+        let report =
+            node.write_batch(build_shard_write_batch(&listed, Some(ScrapeMark { target: 1, timestamp })));
         assert_eq!(report.rejected.len(), 0);
     };
     let out_of_order_count = |node: &Node| node.shard.state.read().head.changes.out_of_order_samples;
@@ -619,7 +629,7 @@ fn shard_recovers_from_a_clock_that_was_ahead() {
     );
 
     node.now = START + 2 * 3_600_000;
-    node.advance_clock();
+    node.advance_shard_clock();
     assert_eq!(node.shard.state.read().head.clock, node.now);
     assert!(
         node.shard.state.read().head.sources.iter().all(|source| source.tile.is_none()),
@@ -644,7 +654,7 @@ fn page_cache_serves_any_range_across_flushes_and_compactions() {
         let samples: Vec<_> = (0..33).map(|row| (time(round * 33 + row), 1f64.to_bits())).collect();
         for sample in samples.into_iter().chain([(time(round) + 1, 2f64.to_bits())]) {
             expected.add_sample(0, sample.0, sample.1);
-            node.write_batch(build_batch(&[(0, vec![sample])], None));
+            node.write_batch(build_shard_write_batch(&[(0, vec![sample])], None));
         }
         node.shard.flush().unwrap();
 

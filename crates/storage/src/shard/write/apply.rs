@@ -1,10 +1,12 @@
 //! Applies a log entry to a shard's head. The result depends only on the entry and the head's
 //! previous state.
 //!
-//! The parts of an entry take effect in their encoded order: sources, series, and then for each
-//! batch its rows, histograms, exemplars, scrape mark (whose staleness markers follow from the
-//! state) and metadata. Tiles are closed as soon as they are full, and the clock advances at the
-//! end. The outcome is hashed together with the entry, so that diverging replicas are detected.
+//! The contents of an entry take effect in their encoded order: sources (groups of series with the
+//! same tenant, job and instance), series, and then for each batch its float samples, histograms,
+//! exemplars, scrape mark (whose staleness markers follow from the state) and metadata. Tiles
+//! (buffers of recent samples) are closed as soon as they are full, and the head's recorded leader
+//! time advances at the end. The outcome is hashed together with the entry, so that diverging
+//! replicas are detected.
 
 use std::collections::BTreeSet;
 
@@ -12,15 +14,15 @@ use model::TimeRange;
 use model::seam::Counts;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::apply_write::apply_write;
+use super::apply_write::apply_write_entry_to_head;
 use super::outcome::{ApplyError, ApplyOutcome, ApplyScratch, BatchOutcome};
-use crate::entry::{self, Decision, Entry, fold_hash};
+use crate::entry::{self, Decision, Entry, mix_number_into_hash};
 use crate::head::{Head, day_of};
-use crate::shard::replacement::ends_replacement;
+use crate::shard::replacement::is_sample_replacement_end_marker;
 
 /// Applies the encoded log entry `bytes`, whose log index is `index`, to `head`. After an error the
 /// head is in an undefined state.
-pub(crate) fn apply_entry(
+pub(crate) fn apply_log_entry(
     head: &mut Head,
     index: u64,
     bytes: &[u8],
@@ -43,25 +45,26 @@ pub(crate) fn apply_entry(
             applied
                 .batches
                 .resize_with(write.n_batches, || BatchOutcome { is_fenced: true, ..BatchOutcome::default() });
-            outcome_hash = fold_hash(outcome_hash, 1);
+            outcome_hash = mix_number_into_hash(outcome_hash, 1);
         }
         Entry::Write(write) => {
-            apply_write(head, index, write, &mut applied, scratch)?;
+            apply_write_entry_to_head(head, index, write, &mut applied, scratch)?;
             for batch in &applied.batches {
                 let Counts { samples, histograms, exemplars } = batch.written;
-                outcome_hash = [samples, histograms, exemplars].into_iter().fold(outcome_hash, fold_hash);
+                outcome_hash =
+                    [samples, histograms, exemplars].into_iter().fold(outcome_hash, mix_number_into_hash);
                 for ((source, slot), timestamp, reason) in &batch.rejected {
                     for number in [u64::from(*source), u64::from(*slot), *timestamp as u64, *reason as u64] {
-                        outcome_hash = fold_hash(outcome_hash, number);
+                        outcome_hash = mix_number_into_hash(outcome_hash, number);
                     }
                 }
             }
-            outcome_hash = fold_hash(outcome_hash, applied.staleness_markers);
+            outcome_hash = mix_number_into_hash(outcome_hash, applied.staleness_markers);
         }
         Entry::Decision(decision) => match decision {
             Decision::Delete { mut refs, after, until } => {
                 refs.append(&mut scratch.expired_refs);
-                if !refs.is_empty() && !ends_replacement(&refs) {
+                if !refs.is_empty() && !is_sample_replacement_end_marker(&refs) {
                     head.delete_samples(index, refs, TimeRange { after, until });
                 }
             }
@@ -75,12 +78,14 @@ pub(crate) fn apply_entry(
             }
             Decision::Retire { sources, mut closed } => {
                 head.changes.completes_day |= sources.is_empty() || !closed.is_empty();
-                closed.retain(|id| head.sources.is_active(*id));
-                closed.into_iter().for_each(|id| head.close_tile(id, index));
-                sources.into_iter().for_each(|id| head.retire_source(id, index));
+                closed.retain(|id| head.sources.exists_and_is_not_retired(*id));
+                closed.into_iter().for_each(|id| head.close_open_sample_tile(id, index));
+                sources.into_iter().for_each(|id| head.retire_evicted_scrape_source(id, index));
             }
-            Decision::Evict { refs } if refs.is_empty() => head.finalize_evictions(index),
-            Decision::Evict { refs } => head.evict_series(&refs, head.clock_after_entry(entry_head.now_ms)),
+            Decision::Evict { refs } if refs.is_empty() => head.finalize_series_evictions(index),
+            Decision::Evict { refs } => {
+                head.evict_series(&refs, head.shard_time_after_log_entry(entry_head.now_ms))
+            }
             Decision::Range { epoch, first, last } => {
                 if epoch >= head.epoch {
                     head.epoch = epoch;
@@ -88,13 +93,16 @@ pub(crate) fn apply_entry(
                 }
             }
             Decision::Fence(fence) => {
-                head.fences.add_fence(&fence);
+                head.fences.add_scrape_fence(&fence);
                 head.changes.fences = true;
             }
         },
     }
 
-    head.advance_clock(entry_head.now_ms, index);
-    head.hash = fold_hash(fold_hash(fold_hash(head.hash, index), xxh3_64(bytes)), outcome_hash);
+    head.advance_shard_time(entry_head.now_ms, index);
+    head.hash = mix_number_into_hash(
+        mix_number_into_hash(mix_number_into_hash(head.hash, index), xxh3_64(bytes)),
+        outcome_hash,
+    );
     Ok(applied)
 }

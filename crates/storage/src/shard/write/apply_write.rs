@@ -1,5 +1,5 @@
-//! Applies a write entry of the log to the head: first the new sources, then the new series, then
-//! each batch in order.
+//! Applies a write entry of the Raft log to the head: first the new sources (each holds the series
+//! of one target), then the new series, then each batch of samples in order.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +10,20 @@ use super::outcome::{ApplyError, ApplyOutcome, ApplyScratch, BatchOutcome};
 use crate::codec::Reader;
 use crate::entry::{
     Base, HistogramRecord, RowHeader, RowSet, RowStarts, ScrapeMarkRecord, SeriesDef, SlotId, SourceDef,
-    WriteReader, decode_values, fold_hash,
+    WriteReader, decode_values, mix_number_into_hash,
 };
 use crate::head::exemplars::ExemplarDecision;
-use crate::head::rows::{apply_histogram, apply_row};
+use crate::head::rows::{append_histogram_to_head, append_sample_row_to_head};
 use crate::head::slots::{iter_set_bits, set_bit};
 use crate::head::source::{NO_SERIES, Slot, Source};
 use crate::head::{Head, day_of};
 
-/// The maximum number of source ids or slots that an entry may skip. Plans that were never
-/// committed leave such gaps.
+/// The maximum number of source ids (one per target) or series slots that a log entry may skip.
+/// Entries that were built but never committed leave such gaps.
 const MAX_GAP: usize = 1 << 20;
 
-/// The slots present in a scrape, as a bitmap for each source.
+/// The series present in a scrape, as a bitmap of series slots for each source (the series of one
+/// target).
 type ScrapedSlots = BTreeMap<u32, Vec<u64>>;
 
 /// The state of applying one write entry to a head.
@@ -30,9 +31,11 @@ struct WriteApplier<'a> {
     head: &'a mut Head,
     applied: &'a mut ApplyOutcome,
     scratch: &'a mut ApplyScratch,
-    /// The log index of the entry, and the shard's clock when it is applied.
+    /// The log index of the entry, and the current time in ms as the shard derives it from the
+    /// leader's timestamps in its log entries.
     index_and_clock: (u64, i64),
-    /// The running checksum of the decoded rows, compared with the entry's checksum at the end.
+    /// The running checksum of the decoded sample rows, compared with the log entry's checksum at
+    /// the end.
     checksum: u64,
     last_timestamp: i64,
     last_day: Option<i64>,
@@ -41,7 +44,7 @@ struct WriteApplier<'a> {
 
 /// Applies the decoded write entry with the log index `index` to `head`, and records the outcome in
 /// `applied`.
-pub(in crate::shard) fn apply_write(
+pub(in crate::shard) fn apply_write_entry_to_head(
     head: &mut Head,
     index: u64,
     mut write: WriteReader<'_>,
@@ -49,15 +52,15 @@ pub(in crate::shard) fn apply_write(
     scratch: &mut ApplyScratch,
 ) -> Result<(), ApplyError> {
     for def in std::mem::take(&mut write.sources) {
-        define_source(head, &def)?;
+        create_target_source_in_head(head, &def)?;
     }
     for def in std::mem::take(&mut write.series) {
-        define_series(head, &def)?;
+        create_series_in_head(head, &def)?;
     }
 
     scratch.previous.0.clear();
     scratch.previous.1.clear();
-    let index_and_clock = (index, head.clock_after_entry(applied.header.now_ms));
+    let index_and_clock = (index, head.shard_time_after_log_entry(applied.header.now_ms));
     let mut applier = WriteApplier {
         head,
         applied,
@@ -70,14 +73,14 @@ pub(in crate::shard) fn apply_write(
     };
 
     for _ in 0..write.n_batches {
-        applier.apply_batch(&mut write)?;
+        applier.apply_batch_to_head(&mut write)?;
     }
     write.verify_hash_and_finish(applier.checksum)?;
     Ok(())
 }
 
 impl WriteApplier<'_> {
-    fn apply_batch(&mut self, write: &mut WriteReader<'_>) -> Result<(), ApplyError> {
+    fn apply_batch_to_head(&mut self, write: &mut WriteReader<'_>) -> Result<(), ApplyError> {
         let (batch, n_rows) = write.read_batch_header()?;
         let mut outcome = BatchOutcome { written: batch.already_applied, ..BatchOutcome::default() };
         let mut seen = batch.mark.is_some().then(ScrapedSlots::new);
@@ -85,13 +88,13 @@ impl WriteApplier<'_> {
 
         for number in 0..n_rows {
             let starts = starts.next_if(|starts| starts.row as usize == number);
-            self.apply_next_row(write.row_reader(), starts, &mut outcome, seen.as_mut())?;
+            self.apply_next_sample_row(write.row_reader(), starts, &mut outcome, seen.as_mut())?;
         }
-        self.apply_histograms(write, &mut outcome, seen.as_mut())?;
-        self.apply_exemplars(write, &mut outcome)?;
+        self.append_histograms_to_head(write, &mut outcome, seen.as_mut())?;
+        self.append_exemplars_to_head(write, &mut outcome)?;
 
         if let (Some(mark), Some(seen)) = (&batch.mark, seen) {
-            self.apply_scrape_mark(mark, seen)?;
+            self.mark_unscraped_series_stale(mark, seen)?;
         }
         if !batch.metadata.is_empty() {
             let tenant = self.head.get_or_add_tenant(&batch.tenant)?;
@@ -104,8 +107,9 @@ impl WriteApplier<'_> {
         Ok(())
     }
 
-    /// Decodes the entry's next row of samples and merges it into the row's source in the head.
-    fn apply_next_row(
+    /// Decodes the log entry's next row (the samples of one target at one timestamp) and merges it
+    /// into that target's data in the head.
+    fn apply_next_sample_row(
         &mut self,
         reader: &mut Reader<'_>,
         starts: Option<&RowStarts>,
@@ -127,33 +131,39 @@ impl WriteApplier<'_> {
                 row.source
             )));
         };
-        resolve_row_slots(source, &row, &mut work.slots)?;
-        resolve_row_bases(source, &row, self.previous_source, work)?;
+        resolve_row_series_slots(source, &row, &mut work.slots)?;
+        resolve_row_decoding_base_values(source, &row, self.previous_source, work)?;
         work.values.clear();
         decode_values(reader, &work.bases, &mut work.values)?;
 
-        let mut checksum = fold_hash(fold_hash(self.checksum, u64::from(row.source)), row.timestamp as u64);
+        let mut checksum = mix_number_into_hash(
+            mix_number_into_hash(self.checksum, u64::from(row.source)),
+            row.timestamp as u64,
+        );
         for (slot, value) in work.slots.iter().zip(&work.values) {
-            checksum = fold_hash(checksum, value.wrapping_add(u64::from(*slot)));
+            checksum = mix_number_into_hash(checksum, value.wrapping_add(u64::from(*slot)));
         }
         let starts = match starts {
             None => None,
             Some(encoded) => {
                 let extras = source.extras.as_deref();
                 let newest = |slot| extras.map_or(0, |extras| extras.newest_start_timestamp(slot));
-                encoded.resolve_starts(&work.slots, newest, &mut work.starts)?;
-                checksum =
-                    work.starts.iter().fold(checksum, |checksum, start| fold_hash(checksum, *start as u64));
+                encoded.resolve_start_timestamps(&work.slots, newest, &mut work.starts)?;
+                checksum = work
+                    .starts
+                    .iter()
+                    .fold(checksum, |checksum, start| mix_number_into_hash(checksum, *start as u64));
                 Some(&work.starts[..])
             }
         };
         self.checksum = checksum;
 
-        head.record_arrival(row.source, &work.slots, row.timestamp, index_and_clock.1);
-        head.rewind_future_slots(row.source, &work.slots, row.timestamp, *index_and_clock);
+        head.record_delayed_sample_arrival(row.source, &work.slots, row.timestamp, index_and_clock.1);
+        head.rewind_far_future_series_timestamps(row.source, &work.slots, row.timestamp, *index_and_clock);
         let source = &mut head.sources[row.source];
         let cells = (&work.slots[..], &work.values[..]);
-        let result = apply_row(source, row.timestamp, cells, starts, *index_and_clock, &mut work.rows);
+        let result =
+            append_sample_row_to_head(source, row.timestamp, cells, starts, *index_and_clock, &mut work.rows);
         outcome.written.samples += result.written;
         applied.out_of_order_samples += result.out_of_order;
         head.changes.out_of_order_samples += result.out_of_order as usize;
@@ -171,22 +181,23 @@ impl WriteApplier<'_> {
         std::mem::swap(&mut work.previous.0, &mut work.slots);
         std::mem::swap(&mut work.previous.1, &mut work.values);
         self.previous_source = row.source;
-        self.mark_source_changed(row.source);
+        self.mark_head_source_changed(row.source);
         Ok(())
     }
 
-    /// Marks a source as changed, and closes its tile if it is full.
-    fn mark_source_changed(&mut self, source: u32) {
-        let is_full = self.head.sources[source].is_tile_full();
-        self.head.mark_source_changed(source);
+    /// Marks a source (the series of one target) as changed, and closes its tile (its recent rows
+    /// of samples) if the tile is full.
+    fn mark_head_source_changed(&mut self, source: u32) {
+        let is_full = self.head.sources[source].is_head_tile_full();
+        self.head.mark_target_source_unflushed(source);
         if is_full {
-            self.head.close_tile(source, self.index_and_clock.0);
+            self.head.close_open_sample_tile(source, self.index_and_clock.0);
         }
     }
 
-    /// Applies the histogram samples of a batch. For a scrape, also marks their slots as scraped in
-    /// `seen`.
-    fn apply_histograms(
+    /// Appends the histogram samples of a batch to the head. For a scrape, also marks their series
+    /// as scraped in `seen`.
+    fn append_histograms_to_head(
         &mut self,
         write: &mut WriteReader<'_>,
         outcome: &mut BatchOutcome,
@@ -199,13 +210,14 @@ impl WriteApplier<'_> {
             };
             let HistogramRecord { slot: (id, slot), timestamp, start, histogram } =
                 write.next_histogram(newest)?;
-            check_slot_exists(self.head, id, slot)?;
+            check_series_slot_exists(self.head, id, slot)?;
 
             self.applied.days.insert(day_of(timestamp));
-            self.head.record_arrival(id, &[slot], timestamp, self.index_and_clock.1);
-            self.head.rewind_future_slots(id, &[slot], timestamp, self.index_and_clock);
+            self.head.record_delayed_sample_arrival(id, &[slot], timestamp, self.index_and_clock.1);
+            self.head.rewind_far_future_series_timestamps(id, &[slot], timestamp, self.index_and_clock);
             let source = &mut self.head.sources[id];
-            match apply_histogram(source, (slot, timestamp), histogram, start, self.index_and_clock) {
+            match append_histogram_to_head(source, (slot, timestamp), histogram, start, self.index_and_clock)
+            {
                 Ok(is_out_of_order) => {
                     outcome.written.histograms += 1;
                     self.applied.out_of_order_samples += u64::from(is_out_of_order);
@@ -217,20 +229,20 @@ impl WriteApplier<'_> {
             if let Some(seen) = &mut seen {
                 set_bit(seen.entry(id).or_default(), slot);
             }
-            self.mark_source_changed(id);
+            self.mark_head_source_changed(id);
         }
         Ok(())
     }
 
-    /// Applies the exemplars of a batch.
-    fn apply_exemplars(
+    /// Appends the exemplars of a batch to the head.
+    fn append_exemplars_to_head(
         &mut self,
         write: &mut WriteReader<'_>,
         outcome: &mut BatchOutcome,
     ) -> Result<(), ApplyError> {
         for _ in 0..write.read_exemplar_count()? {
             let ((source, slot), exemplar) = write.next_exemplar()?;
-            check_slot_exists(self.head, source, slot)?;
+            check_series_slot_exists(self.head, source, slot)?;
             let timestamp = exemplar.timestamp;
             match self.head.add_exemplar(source, slot, exemplar) {
                 ExemplarDecision::New | ExemplarDecision::Duplicate => outcome.written.exemplars += 1,
@@ -242,15 +254,15 @@ impl WriteApplier<'_> {
         Ok(())
     }
 
-    /// Completes a scrape that contained the slots in `seen`. The target's other series get
+    /// Completes a scrape that contained the series in `seen`. The target's other series get
     /// staleness markers.
-    fn apply_scrape_mark(
+    fn mark_unscraped_series_stale(
         &mut self,
         mark: &ScrapeMarkRecord,
         mut seen: ScrapedSlots,
     ) -> Result<(), ApplyError> {
         for (source, slot) in &mark.present {
-            check_slot_exists(self.head, *source, *slot)?;
+            check_series_slot_exists(self.head, *source, *slot)?;
             set_bit(seen.entry(*source).or_default(), *slot);
         }
         for (source, slot) in &mark.untracked {
@@ -260,13 +272,14 @@ impl WriteApplier<'_> {
         }
 
         let seen: Vec<(u32, Vec<u64>)> = seen.into_iter().collect();
-        // Each source stores which target owns its slots, so the sources of this scrape change even
-        // if they get no samples.
-        let target_sources: Vec<u32> = self.head.targets.sources_of_target(mark.target).collect();
+        // Each source (group of series in the head) stores which scrape target owns its series, so
+        // the sources of this scrape change even if they get no samples.
+        let target_sources: Vec<u32> =
+            self.head.targets.series_sources_of_scrape_target(mark.target).collect();
         seen.iter()
             .map(|(source, _)| *source)
             .chain(target_sources)
-            .for_each(|source| self.head.mark_source_changed(source));
+            .for_each(|source| self.head.mark_target_source_unflushed(source));
 
         let timestamp_and_clock = (mark.timestamp, self.index_and_clock.1);
         let missing =
@@ -280,7 +293,7 @@ impl WriteApplier<'_> {
             let values = vec![STALE_NAN_BITS; slots.len()];
             let id = source_slots[0].0;
             let source = &mut self.head.sources[id];
-            apply_row(
+            append_sample_row_to_head(
                 source,
                 mark.timestamp,
                 (&slots, &values),
@@ -288,13 +301,13 @@ impl WriteApplier<'_> {
                 self.index_and_clock,
                 &mut self.scratch.rows,
             );
-            self.mark_source_changed(id);
+            self.mark_head_source_changed(id);
         }
         Ok(())
     }
 }
 
-fn define_source(head: &mut Head, def: &SourceDef) -> Result<(), ApplyError> {
+fn create_target_source_in_head(head: &mut Head, def: &SourceDef) -> Result<(), ApplyError> {
     let tenant = head.get_or_add_tenant(&def.tenant)?;
     if def.id as usize > head.sources.next_id as usize + MAX_GAP {
         return Err(ApplyError::Inconsistent(format!("source {} is far beyond the last", def.id)));
@@ -303,31 +316,34 @@ fn define_source(head: &mut Head, def: &SourceDef) -> Result<(), ApplyError> {
     if existing.is_none() {
         head.sources.insert(def.id, Source::new(tenant, def.key));
         head.source_by_key.insert((tenant, def.key), def.id);
-        head.mark_source_changed(def.id);
+        head.mark_target_source_unflushed(def.id);
     } else if existing != Some((tenant, def.key)) {
         return Err(ApplyError::Inconsistent(format!("source {} is defined as another", def.id)));
     }
     Ok(())
 }
 
-fn define_series(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyError> {
+fn create_series_in_head(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyError> {
     let inconsistent =
         |reason: &str| Err(ApplyError::Inconsistent(format!("series {}: {reason}", def.reference)));
-    let Some(tenant) =
-        head.sources.get(def.source).map(|s| s.tenant).filter(|_| head.sources.is_active(def.source))
+    let Some(tenant) = head
+        .sources
+        .get(def.source)
+        .map(|s| s.tenant)
+        .filter(|_| head.sources.exists_and_is_not_retired(def.source))
     else {
         return inconsistent("its source does not exist");
     };
 
     if let Some(sid) = head.series.find_any_by_ref(def.reference) {
-        let is_same = head.series.source_and_slot(sid) == (def.source, def.slot)
+        let is_same = head.series.series_location_in_head(sid) == (def.source, def.slot)
             && head.series_labels(sid) == def.labels;
         return if is_same { Ok(()) } else { inconsistent("its ref belongs to another series") };
     }
     if head.find_series(tenant, def.labels.hash128(), &def.labels).is_some() {
         return inconsistent("its labels have another ref");
     }
-    if head.is_implausible_ref(def.reference) {
+    if head.is_implausible_series_ref(def.reference) {
         return inconsistent("its ref is far beyond the last");
     }
 
@@ -335,7 +351,7 @@ fn define_series(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyError> {
     if def.slot as usize > source.slots.len() + MAX_GAP {
         return inconsistent("its slot is far beyond the last");
     }
-    source.reserve_slot(def.slot);
+    source.ensure_series_slot_exists(def.slot);
     let slot = &mut source.slots[def.slot as usize];
     if slot.series != NO_SERIES {
         return inconsistent("its slot is taken");
@@ -346,19 +362,23 @@ fn define_series(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyError> {
     head.indexes[tenant as usize].insert(sid, &def.labels);
     head.next_ref = head.next_ref.max(def.reference.saturating_add(1));
     head.changes.series.push(sid);
-    head.mark_source_changed(def.source);
+    head.mark_target_source_unflushed(def.source);
     Ok(())
 }
 
-fn check_slot_exists(head: &Head, source: u32, slot: u32) -> Result<(), ApplyError> {
+fn check_series_slot_exists(head: &Head, source: u32, slot: u32) -> Result<(), ApplyError> {
     let existing = head.sources.get(source).and_then(|s| s.slots.get(slot as usize));
-    if !existing.is_some_and(Slot::is_defined) {
+    if !existing.is_some_and(Slot::was_ever_assigned_series) {
         return Err(ApplyError::Inconsistent(format!("slot {slot} of source {source} does not exist")));
     }
     Ok(())
 }
 
-fn resolve_row_slots(source: &Source, row: &RowHeader, slots: &mut Vec<u32>) -> Result<(), ApplyError> {
+fn resolve_row_series_slots(
+    source: &Source,
+    row: &RowHeader,
+    slots: &mut Vec<u32>,
+) -> Result<(), ApplyError> {
     slots.clear();
     if let Base::Applied { revision } = row.base
         && revision != source.revision
@@ -374,7 +394,8 @@ fn resolve_row_slots(source: &Source, row: &RowHeader, slots: &mut Vec<u32>) -> 
         RowSet::Slots(listed) => slots.extend_from_slice(listed),
     }
 
-    let all_exist = slots.iter().all(|s| source.slots.get(*s as usize).is_some_and(Slot::is_defined));
+    let all_exist =
+        slots.iter().all(|s| source.slots.get(*s as usize).is_some_and(Slot::was_ever_assigned_series));
     if !all_exist {
         return Err(ApplyError::Inconsistent(format!(
             "row of source {} has a slot that does not exist",
@@ -384,7 +405,7 @@ fn resolve_row_slots(source: &Source, row: &RowHeader, slots: &mut Vec<u32>) -> 
     Ok(())
 }
 
-fn resolve_row_bases(
+fn resolve_row_decoding_base_values(
     source: &Source,
     row: &RowHeader,
     previous_source: u32,
@@ -400,16 +421,24 @@ fn resolve_row_bases(
         Base::Previous if previous_source != row.source => {
             return Err(ApplyError::Inconsistent("row is encoded against a row of another source".into()));
         }
-        Base::Previous => {
-            push_previous_row_bases(&scratch.slots, &scratch.previous.0, &scratch.previous.1, bases)
-        }
+        Base::Previous => push_base_values_from_previous_row(
+            &scratch.slots,
+            &scratch.previous.0,
+            &scratch.previous.1,
+            bases,
+        ),
     }
     Ok(())
 }
 
-/// Appends to `bases` the value that each of `slots` is encoded against: its value in the previous
-/// row, or 0 if that row lacks the slot.
-pub(crate) fn push_previous_row_bases(slots: &[u32], previous: &[u32], values: &[u64], bases: &mut Vec<u64>) {
+/// Appends to `bases` the value that each series in `slots` is encoded against: its value in the
+/// previous row of samples, or 0 if that row lacks the series.
+pub(crate) fn push_base_values_from_previous_row(
+    slots: &[u32],
+    previous: &[u32],
+    values: &[u64],
+    bases: &mut Vec<u64>,
+) {
     let mut position = 0;
     for slot in slots {
         while previous.get(position).is_some_and(|p| p < slot) {

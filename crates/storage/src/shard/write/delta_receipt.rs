@@ -10,25 +10,26 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::head::source::StoredSample;
 
-/// The bounds of the offsets below [`DELTA_RECEIPTS`] that encode a receipt of an identified delta.
+/// Receipts that identify an OTLP delta are stored as start timestamps below [`DELTA_RECEIPTS`], at
+/// a distance between these bounds.
 const IDENTIFIED_START: i64 = 1 << 20;
 const IDENTIFIED_END: i64 = IDENTIFIED_START + (1 << (u16::BITS + DeltaOrigin::POINT_BITS));
 
 /// Identifies the OTLP delta point that produced a stored sample of a cumulative total.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receipt {
-    /// The sample belongs to no single delta: it is the initial zero, or it adds out-of-order
-    /// deltas that have their own receipts.
+    /// The cumulative sample belongs to no single OTLP delta: it is the initial zero, or it adds
+    /// out-of-order deltas that are identified in other samples.
     Empty,
-    /// A delta identified by a hash of its times and value (`content`) and by its
-    /// [`DeltaOrigin::point`].
+    /// An OTLP delta, identified by a hash of its times and value (`content`) and by a hash of its
+    /// resource, scope and data point ([`DeltaOrigin::point`]).
     Identified { content: u16, point: u32 },
 }
 
 impl Receipt {
-    /// Returns the receipt that identifies a delta, regardless of the timestamp at which its sample
-    /// is stored.
-    pub(super) fn for_delta(timestamp: i64, origin: DeltaOrigin, value: &StoredSample) -> Self {
+    /// Returns the receipt (the hashes that identify a retry) of an OTLP delta, regardless of the
+    /// timestamp at which its sample is stored.
+    pub(super) fn from_otlp_delta_sample(timestamp: i64, origin: DeltaOrigin, value: &StoredSample) -> Self {
         let amount = match value {
             StoredSample::Float(bits) => *bits,
             StoredSample::Histogram(histogram) => {
@@ -39,8 +40,8 @@ impl Receipt {
         Self::Identified { content: xxh3_64(words.as_flattened()) as u16, point: origin.point }
     }
 
-    /// Returns whether both receipts identify the same delta. A delta routed through a node of an
-    /// older version has no origin, and matches any origin.
+    /// Returns whether both receipts identify the same OTLP delta. A delta routed through a node of
+    /// an older version has no data point hash, and matches any such hash.
     pub(super) fn identifies_same_delta(self, other: Self) -> bool {
         match (self, other) {
             (Self::Identified { content, point: a }, Self::Identified { content: other, point: b }) => {
@@ -50,7 +51,7 @@ impl Receipt {
         }
     }
 
-    pub(super) fn to_start_timestamp(self) -> i64 {
+    pub(super) fn encode_as_start_timestamp(self) -> i64 {
         DELTA_RECEIPTS
             - match self {
                 Self::Empty => 0,
@@ -62,7 +63,7 @@ impl Receipt {
 
     /// Decodes the delta receipt stored in a sample's start timestamp. Returns `None` if the sample
     /// was stored by an older version or is not a cumulative total of deltas.
-    pub(super) fn from_start_timestamp(start: i64) -> Option<Self> {
+    pub(super) fn decode_from_start_timestamp(start: i64) -> Option<Self> {
         match DELTA_RECEIPTS.saturating_sub(start) {
             0 => Some(Self::Empty),
             code @ IDENTIFIED_START..IDENTIFIED_END => {
@@ -85,12 +86,15 @@ mod tests {
             Receipt::Identified { content: 0, point: 0 },
             Receipt::Identified { content: u16::MAX, point: (1 << DeltaOrigin::POINT_BITS) - 1 },
         ] {
-            assert_eq!(Receipt::from_start_timestamp(receipt.to_start_timestamp()), Some(receipt));
+            assert_eq!(
+                Receipt::decode_from_start_timestamp(receipt.encode_as_start_timestamp()),
+                Some(receipt)
+            );
         }
         for start in
             [0, -1, DELTA_RECEIPTS - 1, i64::MAX, i64::MIN, DeltaOrigin::default().to_start_timestamp()]
         {
-            assert_eq!(Receipt::from_start_timestamp(start), None);
+            assert_eq!(Receipt::decode_from_start_timestamp(start), None);
         }
     }
 }

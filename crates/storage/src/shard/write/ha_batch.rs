@@ -26,7 +26,7 @@ pub(super) struct ReplicaPart<'b> {
 
 /// Groups the entries of a batch by HA pair, and within each pair by replica. A relay (a proxy that
 /// forwards for both replicas) interleaves them.
-pub(super) fn group_entries_by_ha_pair(batch: &ShardBatch) -> Vec<Vec<ReplicaPart<'_>>> {
+pub(super) fn group_batch_series_by_ha_pair(batch: &ShardBatch) -> Vec<Vec<ReplicaPart<'_>>> {
     let mut pairs: Vec<Vec<ReplicaPart<'_>>> = Vec::new();
     let mut positions = HashMap::new();
     let mut end = 0;
@@ -91,8 +91,8 @@ pub(super) struct PairBatch<'b> {
     series_positions: Vec<Option<usize>>,
     /// Whether each sample is dropped, by [`ReplicaSample::number`].
     is_dropped: Vec<bool>,
-    /// The new timestamps of staleness markers that are stored at another time, by
-    /// [`ReplicaSample::number`].
+    /// The replacement timestamps of staleness markers that are not stored at their original time,
+    /// keyed by [`ReplicaSample::number`].
     moved_markers: HashMap<usize, i64>,
     /// For each batch entry, whether its series is stored from another HA replica. If so, the
     /// entry's exemplars are dropped too.
@@ -146,19 +146,19 @@ impl<'b> PairBatch<'b> {
     }
 
     /// Returns the series of a batch entry, if it belongs to an HA pair.
-    pub(super) fn series_for_entry(&self, entry: usize) -> Option<&PairSeries<'b>> {
+    pub(super) fn ha_series_at_batch_index(&self, entry: usize) -> Option<&PairSeries<'b>> {
         Some(&self.series[(*self.series_positions.get(entry)?)?].series)
     }
 
     /// Returns the samples that one HA replica sent in the batch. Samples outside the accepted time
     /// range are left out, so that the planner rejects them.
-    pub(super) fn replica_samples(&self, part: &ReplicaPart<'b>) -> Vec<ReplicaSample<'b>> {
+    pub(super) fn samples_sent_by_ha_replica(&self, part: &ReplicaPart<'b>) -> Vec<ReplicaSample<'b>> {
         let replica = part.replica;
         let hash = part.hash;
         let mut samples = Vec::with_capacity(part.entries.len());
         for entry in &part.entries {
             let Some(&Some(series)) = self.series_positions.get(*entry) else { continue };
-            for (number, timestamp, value) in entry_samples(self.batch, *entry) {
+            for (number, timestamp, value) in samples_of_batch_series(self.batch, *entry) {
                 if self.order.accepted_times.contains(&timestamp) {
                     samples.push(ReplicaSample { number, series, replica, hash, timestamp, value });
                 }
@@ -176,12 +176,12 @@ impl<'b> PairBatch<'b> {
         self.too_late_samples += 1;
     }
 
-    pub(super) fn set_marker_timestamp(&mut self, sample: &ReplicaSample<'_>, timestamp: i64) {
+    pub(super) fn set_staleness_marker_timestamp(&mut self, sample: &ReplicaSample<'_>, timestamp: i64) {
         self.moved_markers.insert(sample.number, timestamp);
     }
 
     /// Returns the deduplication state of each series, with the index of its first batch entry.
-    pub(super) fn series_states(&self) -> impl Iterator<Item = (usize, SeriesState)> {
+    pub(super) fn series_deduplication_states(&self) -> impl Iterator<Item = (usize, SeriesState)> {
         self.series.iter().map(|listed| (listed.entry, listed.series.state))
     }
 
@@ -203,7 +203,7 @@ impl<'b> PairBatch<'b> {
         let mut samples = Vec::new();
         for (entry, series) in self.series_positions.iter().enumerate() {
             let first = series.map_or(entry, |series| self.series[series].entry);
-            for (number, timestamp, _) in entry_samples(batch, entry) {
+            for (number, timestamp, _) in samples_of_batch_series(batch, entry) {
                 if !self.is_dropped[number] {
                     samples.push((
                         first,
@@ -242,15 +242,18 @@ impl<'b> PairBatch<'b> {
 }
 
 /// Returns the index ranges of the floats and of the histograms of a batch entry.
-fn entry_sample_ranges(batch: &ShardBatch, entry: usize) -> (Range<usize>, Range<usize>) {
+fn sample_ranges_of_batch_series(batch: &ShardBatch, entry: usize) -> (Range<usize>, Range<usize>) {
     let from = entry.checked_sub(1).and_then(|before| batch.ends.get(before)).copied().unwrap_or((0, 0));
     let until = batch.ends.get(entry).copied().unwrap_or(from);
     (from.0 as usize..until.0 as usize, from.1 as usize..until.1 as usize)
 }
 
 /// Returns the samples of a batch entry, each with its [`ReplicaSample::number`].
-fn entry_samples(batch: &ShardBatch, entry: usize) -> impl Iterator<Item = (usize, i64, SampleValue<'_>)> {
-    let (floats, histograms) = entry_sample_ranges(batch, entry);
+fn samples_of_batch_series(
+    batch: &ShardBatch,
+    entry: usize,
+) -> impl Iterator<Item = (usize, i64, SampleValue<'_>)> {
+    let (floats, histograms) = sample_ranges_of_batch_series(batch, entry);
     let floats = floats.filter_map(|number| {
         let sample = batch.samples.get(number)?;
         Some((number, sample.timestamp, SampleValue::Float(sample.value.to_bits())))

@@ -52,8 +52,8 @@ impl FirstSamples {
 /// its series arrives first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DeferredMarker {
-    /// The time in ms that the active replica's samples must be well past before the staleness
-    /// marker is stored.
+    /// The staleness marker is stored once the active HA replica's samples are well past this time,
+    /// in ms.
     pub(super) due_ms: i64,
     pub(super) timestamp: i64,
     pub(super) reference: u64,
@@ -72,7 +72,7 @@ impl DeferredMarkers {
     }
 
     /// Removes and returns the earliest deferred staleness marker, if it is due by `until`.
-    pub(super) fn pop_due_marker(&mut self, until: i64) -> Option<DeferredMarker> {
+    pub(super) fn pop_due_staleness_marker(&mut self, until: i64) -> Option<DeferredMarker> {
         if self.0.first()?.due_ms <= until { self.0.pop_first() } else { None }
     }
 }

@@ -59,18 +59,18 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         Self { context, batch, pair, first_samples, evicted_before, covered_scrapes: HashSet::new() }
     }
 
-    /// Decides for each sample of `parts` whether it is stored, and records that in the batch. All
-    /// `parts` must belong to this HA pair.
+    /// Decides for each sample of `parts` (each HA replica's share of the batch) whether it is
+    /// stored, and records that in the batch. All `parts` must belong to this HA pair.
     pub(super) fn deduplicate_samples(
         mut self,
         parts: &[ReplicaPart<'b>],
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(), MustWait> {
-        let mut samples = self.record_writes_and_collect_samples(parts);
+        let mut samples = self.record_ha_writes_and_collect_samples(parts);
         // Within a scrape, process the live series first, because they show whether the scrape
         // duplicates another replica's.
         samples.sort_by_key(|sample| {
-            let is_live = self.batch.series[sample.series].series.is_live();
+            let is_live = self.batch.series[sample.series].series.has_samples_and_is_not_stale();
             (
                 sample.timestamp,
                 parts.len() > 1 && !self.pair.is_active_replica(&sample.replica.name),
@@ -88,8 +88,9 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         for part in parts {
             let is_active = self.pair.is_active_replica(&part.replica.name);
             for entry in &part.entries {
-                let Some(series) = self.batch.series_for_entry(*entry) else { continue };
-                let is_own = if series.is_empty() { is_active } else { series.is_written_by(part.hash) };
+                let Some(series) = self.batch.ha_series_at_batch_index(*entry) else { continue };
+                let is_own =
+                    if series.is_empty() { is_active } else { series.is_written_by_ha_replica(part.hash) };
                 self.batch.is_written_by_other[*entry] = !is_own;
             }
         }
@@ -98,16 +99,16 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
 
     /// Records which HA replicas wrote in this batch, chooses an active replica if there is none,
     /// and returns the samples of all replicas.
-    fn record_writes_and_collect_samples(&mut self, parts: &[ReplicaPart<'b>]) -> Vec<ReplicaSample<'b>> {
+    fn record_ha_writes_and_collect_samples(&mut self, parts: &[ReplicaPart<'b>]) -> Vec<ReplicaSample<'b>> {
         let now_ms = self.context.now_ms;
         if self.batch.is_relayed {
-            self.pair.record_relay_detected(now_ms);
+            self.pair.record_shared_ha_proxy_detected(now_ms);
         }
 
         let mut by_replica: Vec<_> =
-            parts.iter().map(|part| (part.replica, self.batch.replica_samples(part))).collect();
-        // The replica that scrapes first creates the series of a new pair, so it should become the
-        // active one.
+            parts.iter().map(|part| (part.replica, self.batch.samples_sent_by_ha_replica(part))).collect();
+        // The HA replica that scrapes first creates the series of a new HA pair, so it should
+        // become the active replica.
         by_replica.sort_by_cached_key(|(_, samples)| {
             samples.iter().map(|sample| sample.timestamp).min().unwrap_or(i64::MAX)
         });
@@ -117,7 +118,7 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
                 self.pair.set_active_replica(&replica.name, now_ms);
             }
             let newest = samples.iter().map(|sample| sample.timestamp).max();
-            self.pair.record_write(&replica.name, newest.unwrap_or(i64::MIN), now_ms);
+            self.pair.record_ha_replica_write(&replica.name, newest.unwrap_or(i64::MIN), now_ms);
         }
         by_replica.into_iter().flat_map(|(_, samples)| samples).collect()
     }
@@ -140,7 +141,7 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         let head = self.context.head;
         let timestamp = sample.timestamp;
         let is_active = self.pair.is_active_replica(&sample.replica.name);
-        if self.is_premature_first_sample(sample) {
+        if self.is_first_series_sample_in_duplicate_scrape(sample) {
             self.batch.drop_sample(sample);
             return Ok(());
         }
@@ -152,21 +153,26 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
             return Ok(());
         }
 
-        let verdict =
-            listed.series.classify_sample((sample.hash, is_active), (timestamp, sample.value), head, lookup);
+        let verdict = listed.series.deduplicate_ha_sample(
+            (sample.hash, is_active),
+            (timestamp, sample.value),
+            head,
+            lookup,
+        );
         let newest = listed.series.newest;
         match verdict {
-            // If the HA pair writes through a relay, a standby can take over every series without a
-            // failover, so check for one here.
+            // If the HA pair writes through a relay (an intermediate remote write sender), the
+            // standby replica can take over every series without a failover, so check here whether
+            // one is due.
             Verdict::Store
                 if !is_active
                     && self.pair.is_active_replica_stalled()
-                    && self.pair.writes_through_relay(self.context.now_ms) =>
+                    && self.pair.is_behind_shared_ha_proxy(self.context.now_ms) =>
             {
                 self.try_fail_over(sample);
             }
             Verdict::Store => {}
-            Verdict::EndAt(end) => self.batch.set_marker_timestamp(sample, end),
+            Verdict::EndAt(end) => self.batch.set_staleness_marker_timestamp(sample, end),
             Verdict::Fill if self.batch.order.window.accepts_sample(timestamp, newest) => {
                 self.batch.gap_filling_samples += 1
             }
@@ -174,38 +180,38 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
             Verdict::Drop => self.drop_duplicate_sample(sample, is_active),
             Verdict::Disputed => self.store_or_defer_staleness_marker(sample, scrapes),
             Verdict::Undecided => return Err(MustWait),
-            Verdict::Uncovered if is_active => self.take_over_series(sample),
-            Verdict::Uncovered => return self.handle_non_duplicate_standby_sample(sample, scrapes),
+            Verdict::Uncovered if is_active => self.switch_series_to_sending_replica(sample),
+            Verdict::Uncovered => return self.store_drop_or_hold_standby_sample(sample, scrapes),
         }
         Ok(())
     }
 
     /// Returns whether this is a standby replica's first sample of a new or restarted series, in a
     /// scrape whose other samples were dropped as duplicates.
-    fn is_premature_first_sample(&mut self, sample: &ReplicaSample<'_>) -> bool {
+    fn is_first_series_sample_in_duplicate_scrape(&mut self, sample: &ReplicaSample<'_>) -> bool {
         let listed = &self.batch.series[sample.series];
         let identity = (sample.hash, &self.batch.batch.tenant, listed.key, listed.series.newest);
-        (listed.series.is_empty() || listed.series.is_restarted_at(sample.timestamp))
+        (listed.series.is_empty() || listed.series.does_sample_restart_stale_series(sample.timestamp))
             && self.covered_scrapes.contains(&(sample.hash, sample.timestamp))
             && self.first_samples.is_first_sample(identity, sample.timestamp, self.context.now_ms)
     }
 
-    /// Decides whether to store, drop or hold a standby replica's sample that is newer than its
-    /// series and duplicates no stored sample.
-    fn handle_non_duplicate_standby_sample(
+    /// Decides whether to store, drop or hold back a standby HA replica's sample that is newer than
+    /// all stored samples of its series and duplicates none of them.
+    fn store_drop_or_hold_standby_sample(
         &mut self,
         sample: &ReplicaSample<'b>,
         scrapes: &mut ScrapeOutcomes<'_, 'b>,
     ) -> Result<(), MustWait> {
         let series = &self.batch.series[sample.series].series;
-        let is_abandoned = series.is_ended_by_writer();
+        let is_abandoned = series.has_writing_replica_sent_staleness_marker();
         let can_skip = series.can_skip_standby_sample(sample.timestamp);
-        let is_disputed =
-            sample.value.is_staleness_marker() && series.was_scraped_shortly_before(sample.timestamp);
+        let is_disputed = sample.value.is_staleness_marker()
+            && series.has_any_replica_scraped_shortly_before(sample.timestamp);
         // The active replica has sent much newer samples, but none for this series.
         let is_left_behind = sample.timestamp + FAILOVER_MS <= self.pair.watermark;
         let may_take_over = is_abandoned || !is_left_behind && self.try_fail_over(sample);
-        let is_relayed = self.pair.writes_through_relay(self.context.now_ms);
+        let is_relayed = self.pair.is_behind_shared_ha_proxy(self.context.now_ms);
 
         if !may_take_over && !is_relayed && !is_left_behind {
             return Err(MustWait);
@@ -215,7 +221,7 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         } else if is_disputed {
             self.store_or_defer_staleness_marker(sample, scrapes);
         } else {
-            self.take_over_series(sample);
+            self.switch_series_to_sending_replica(sample);
         }
         Ok(())
     }
@@ -228,7 +234,7 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         scrapes: &mut ScrapeOutcomes<'_, 'b>,
     ) {
         if scrapes.has_scrape_succeeded(marker, self.batch, self.context.head) {
-            return self.take_over_series(marker);
+            return self.switch_series_to_sending_replica(marker);
         }
         let due_ms = self.batch.series[marker.series].series.time_before_next_scrape(marker.timestamp);
         self.batch.drop_sample(marker);
@@ -246,8 +252,12 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         has_failed_over
     }
 
-    fn take_over_series(&mut self, sample: &ReplicaSample<'b>) {
-        self.batch.series[sample.series].series.switch_writer(sample.hash, sample.timestamp, sample.value);
+    fn switch_series_to_sending_replica(&mut self, sample: &ReplicaSample<'b>) {
+        self.batch.series[sample.series].series.switch_writing_ha_replica(
+            sample.hash,
+            sample.timestamp,
+            sample.value,
+        );
     }
 
     fn drop_duplicate_sample(&mut self, sample: &ReplicaSample<'b>, is_active: bool) {
@@ -256,9 +266,12 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
             self.covered_scrapes.insert((sample.hash, sample.timestamp));
         }
         let series = &self.batch.series[sample.series].series;
-        if sample.value.is_staleness_marker() && sample.timestamp > series.newest && series.is_live() {
-            // A series that replaces this one begins with the standby's next scrape, so end this
-            // one just before that.
+        if sample.value.is_staleness_marker()
+            && sample.timestamp > series.newest
+            && series.has_samples_and_is_not_stale()
+        {
+            // Defer the staleness marker to just before the standby HA replica's next scrape,
+            // because a series that replaces this one begins with that scrape.
             let end = series.time_before_next_scrape(sample.timestamp);
             self.defer_staleness_marker(sample, end, end);
         }

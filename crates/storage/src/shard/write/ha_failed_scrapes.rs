@@ -11,16 +11,18 @@ use model::{Labels, SCRAPE_REPORT_NAMES, STALE_NAN_BITS};
 use super::ha_batch::{PairBatch, ReplicaSample};
 use super::ha_scrapes::ReplicaHash;
 use super::plan_order::SampleValue;
-use super::planner::{Resolved, source_key};
+use super::planner::{Resolved, scrape_source_hash};
 use crate::head::Head;
 
 /// Determines which scrapes at one timestamp succeeded. Nothing is looked up until a staleness
 /// marker needs it.
 pub(super) struct ScrapeOutcomes<'a, 'b> {
     samples: &'a [ReplicaSample<'b>],
-    /// The replica and source key of each scrape that the batch's samples show to have succeeded.
+    /// The HA replica and target key of each scrape that the write batch's samples show to have
+    /// succeeded.
     in_batch: Option<HashSet<(ReplicaHash, u128)>>,
-    /// For each source, whether it has a stored sample from a successful scrape.
+    /// For each scrape target, by source id, whether it has a stored sample from a successful
+    /// scrape.
     stored: HashMap<u32, bool>,
 }
 
@@ -42,15 +44,15 @@ impl<'a, 'b> ScrapeOutcomes<'a, 'b> {
         let in_batch = self.in_batch.get_or_insert_with(|| {
             let successful =
                 samples.iter().filter(|sample| !sample.value.is_staleness_marker()).filter_map(|sample| {
-                    let (labels, source) = labels_and_source_key(sample, batch, head)?;
+                    let (labels, source) = series_labels_and_target_key(sample, batch, head)?;
                     let is_one =
                         matches!(sample.value, SampleValue::Float(bits) if bits == 1.0_f64.to_bits());
-                    proves_scrape_success(&labels, is_one).then_some((sample.hash, source))
+                    is_sample_of_successful_scrape(&labels, is_one).then_some((sample.hash, source))
                 });
             successful.collect()
         });
 
-        if labels_and_source_key(marker, batch, head)
+        if series_labels_and_target_key(marker, batch, head)
             .is_some_and(|(_, source)| in_batch.contains(&(marker.hash, source)))
         {
             return true;
@@ -64,22 +66,25 @@ impl<'a, 'b> ScrapeOutcomes<'a, 'b> {
             head.sources[source].slots.iter().any(|slot| {
                 slot.last_timestamp == marker.timestamp
                     && slot.bits != STALE_NAN_BITS
-                    && slot.is_defined()
-                    && proves_scrape_success(&head.series_labels(slot.series), slot.bits == 1.0_f64.to_bits())
+                    && slot.was_ever_assigned_series()
+                    && is_sample_of_successful_scrape(
+                        &head.series_labels(slot.series),
+                        slot.bits == 1.0_f64.to_bits(),
+                    )
             })
         })
     }
 }
 
-/// Returns the labels and the source key of a sample's series.
-fn labels_and_source_key(
+/// Returns the labels of a sample's series, and the key that identifies its scrape target.
+fn series_labels_and_target_key(
     sample: &ReplicaSample<'_>,
     batch: &PairBatch<'_>,
     head: &Head,
 ) -> Option<(Labels, u128)> {
     let entry = batch.series[sample.series].entry;
     if let ShardSeries::New { labels, key } = &batch.batch.series[entry] {
-        return Some((labels.clone(), source_key(labels, *key)));
+        return Some((labels.clone(), scrape_source_hash(labels, *key)));
     }
     let (source, slot) = batch.resolved[entry].slot_id()?;
     let source = &head.sources[source];
@@ -88,7 +93,7 @@ fn labels_and_source_key(
 
 /// Returns whether a sample proves that its scrape succeeded. A failed scrape also writes its
 /// report series, with `up` at 0.
-fn proves_scrape_success(labels: &Labels, is_one: bool) -> bool {
+fn is_sample_of_successful_scrape(labels: &Labels, is_one: bool) -> bool {
     match labels.metric_name() {
         "up" => is_one,
         name => !SCRAPE_REPORT_NAMES.contains(&name),

@@ -16,20 +16,21 @@ pub(super) const FAILOVER_MS: i64 = 10_000;
 /// replicas that are active in different shards can wait for each other. The one whose name sorts
 /// first then wins; otherwise they might just swap shards.
 const TIE_BREAK_MS: i64 = 1000;
-/// The maximum delay of the active replica's samples, in ms. A replica that lags more counts as not
-/// writing.
+/// The maximum delay of the samples of an HA pair's active Prometheus replica, in ms. A replica
+/// that lags more counts as not writing.
 const MAX_LAG_MS: i64 = 60_000;
 /// How long after a change of the active replica [`MAX_LAG_MS`] does not apply, in ms. After an
 /// outage both replicas lag.
 const LAG_GRACE_MS: i64 = 300_000;
-/// How long an HA pair is assumed to write through a relay after one was last detected, in ms.
+/// How long an HA pair is assumed to write through a relay (a proxy with one queue for both
+/// replicas) after one was last detected, in ms.
 const RELAY_MEMORY_MS: i64 = 3_600_000;
-/// The time window for detecting a relay after a failover, in ms. If the formerly active replica
-/// writes this soon, its request was queued behind the standby's. A relay may first wait for its
-/// `batch_send_deadline`.
+/// The time window for detecting a relay (a proxy with one queue for both HA replicas) after a
+/// failover, in ms. If the formerly active replica writes this soon, its request was queued behind
+/// the standby's. A relay may first wait for its `batch_send_deadline`.
 const SHARED_QUEUE_WINDOW_MS: i64 = 6000;
-/// The maximum number of replicas listed for a pair. Pods of a Deployment get a new name at every
-/// start.
+/// The maximum number of Prometheus replica names listed for an HA pair. Pods of a Kubernetes
+/// Deployment get a new name at every start.
 const MAX_REPLICAS: usize = 16;
 
 /// A shard leader's failover state for one HA pair of Prometheus replicas.
@@ -48,12 +49,14 @@ pub(super) struct PairState {
     /// The newest timestamp in the active replica's last request that advanced `watermark`. Unlike
     /// `watermark`, it is not capped to the leader's clock.
     last_newest: i64,
-    /// When a standby first sent a sample with no counterpart from the active replica, in ms. Reset
-    /// when the active replica makes progress.
+    /// When the HA pair's standby replica first sent a sample with no counterpart from the active
+    /// replica, in ms. Reset when the active replica sends new samples.
     stalled_ms: Option<i64>,
-    /// The time of the last failover in ms, if the standby's request was being held until then.
+    /// The time of the HA pair's last failover in ms, if the standby replica's write request was
+    /// kept waiting until then.
     released_ms: Option<i64>,
-    /// When the HA pair was last seen to write through a relay, in ms.
+    /// When the HA pair was last seen to write through a relay (a proxy with one queue for both
+    /// replicas), in ms.
     relayed_ms: Option<i64>,
     pub(super) markers: DeferredMarkers,
 }
@@ -75,8 +78,9 @@ impl PairState {
         }
     }
 
-    /// Resets the active replica, which another leader may have changed. Keeps the deferred
-    /// markers, the relay detection and the status information.
+    /// Forgets which replica of the HA pair is active, because another shard leader may have
+    /// changed that. Keeps the deferred staleness markers, the detection of a shared proxy and the
+    /// status information.
     pub(super) fn reset_active_replica(&mut self, now_ms: i64) {
         *self = Self {
             replicas: std::mem::take(&mut self.replicas),
@@ -87,13 +91,13 @@ impl PairState {
         };
     }
 
-    pub(super) fn record_relay_detected(&mut self, now_ms: i64) {
+    pub(super) fn record_shared_ha_proxy_detected(&mut self, now_ms: i64) {
         self.relayed_ms = Some(now_ms);
     }
 
     /// Returns whether the replicas write through a relay with one shared queue. Holding a
     /// standby's request would then block the active replica's samples that it waits for.
-    pub(super) fn writes_through_relay(&self, now_ms: i64) -> bool {
+    pub(super) fn is_behind_shared_ha_proxy(&self, now_ms: i64) -> bool {
         self.relayed_ms.is_some_and(|at| now_ms - at < RELAY_MEMORY_MS)
     }
 
@@ -110,7 +114,7 @@ impl PairState {
     }
 
     /// Records a write by `replica` whose newest sample has the timestamp `newest`.
-    pub(super) fn record_write(&mut self, replica: &str, newest: i64, now_ms: i64) {
+    pub(super) fn record_ha_replica_write(&mut self, replica: &str, newest: i64, now_ms: i64) {
         match self.replicas.iter_mut().find(|(name, _)| name == replica) {
             Some((_, seen)) => *seen = now_ms,
             None => {
@@ -125,7 +129,7 @@ impl PairState {
             if self.released_ms.is_some_and(|at| now_ms - at <= SHARED_QUEUE_WINDOW_MS)
                 && replaced.is_none_or(|replaced| replaced == replica)
             {
-                self.record_relay_detected(now_ms);
+                self.record_shared_ha_proxy_detected(now_ms);
             }
             return;
         }
@@ -135,8 +139,8 @@ impl PairState {
         if newest <= self.watermark || newest == self.last_newest {
             return;
         }
-        // Cap the watermark at the current time, so that an active replica whose clock is ahead
-        // does not appear to have sent future samples already.
+        // Cap the active replica's newest sample timestamp at the current time, so that a replica
+        // whose clock is ahead does not appear to have sent future samples already.
         (self.watermark, self.last_newest) = (self.watermark.max(newest.min(now_ms)), newest);
         if now_ms.saturating_sub(self.watermark) < MAX_LAG_MS || now_ms - self.activated_ms < LAG_GRACE_MS {
             (self.last_progress_ms, self.stalled_ms) = (now_ms, None);
@@ -152,8 +156,9 @@ impl PairState {
     /// `timestamp`, and fails over if that is overdue. Returns whether the standby became the
     /// active replica.
     pub(super) fn fail_over_if_overdue(&mut self, replica: &str, timestamp: i64, now_ms: i64) -> bool {
-        // Do not fail over if the active replica has new samples in this same relayed request.
-        if self.writes_through_relay(now_ms) && self.last_progress_ms == now_ms {
+        // Do not fail over if a proxy that both HA replicas share has put new samples of the active
+        // replica into this same request.
+        if self.is_behind_shared_ha_proxy(now_ms) && self.last_progress_ms == now_ms {
             return false;
         }
 

@@ -29,14 +29,14 @@ impl Scrapes {
     /// Estimates the scrape interval from the time gaps between stored samples. Some gaps may span
     /// a failover, so the estimate counts as a single observation, which the first shorter gap
     /// overrides.
-    pub(super) fn from_stored_spacings(spacings: [u32; 3]) -> Self {
-        Self { spacings: [median_spacing(spacings), 0, 0], ..Self::default() }
+    pub(super) fn from_stored_sample_spacings(spacings: [u32; 3]) -> Self {
+        Self { spacings: [median_sample_spacing(spacings), 0, 0], ..Self::default() }
     }
 
     /// Returns the scrape interval in ms, estimated as the median gap between samples. The median
     /// is robust against a missed scrape and an early one after a pause.
     pub(super) fn estimated_interval(&self) -> Option<i64> {
-        Some(i64::from(median_spacing(self.spacings))).filter(|interval| *interval > 0)
+        Some(i64::from(median_sample_spacing(self.spacings))).filter(|interval| *interval > 0)
     }
 
     pub(super) fn record_sample(&mut self, replica: ReplicaHash, timestamp: i64, is_marker: bool) {
@@ -71,6 +71,6 @@ impl Scrapes {
 
 /// Returns the median of the known (non-zero) time gaps between samples. If only two are known,
 /// returns the shorter one.
-fn median_spacing([a, b, c]: [u32; 3]) -> u32 {
+fn median_sample_spacing([a, b, c]: [u32; 3]) -> u32 {
     if b == 0 { a } else { a.min(b).max(a.max(b).min(c)) }
 }

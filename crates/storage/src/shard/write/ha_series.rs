@@ -39,8 +39,8 @@ pub(super) struct SeriesState {
     /// The timestamp of the first sample stored from the HA replica that currently writes the
     /// series.
     writer_since: i64,
-    /// Whether the active replica also sends the series while its samples are stored from a
-    /// standby.
+    /// Whether the active HA replica also sends this series, while the stored samples come from a
+    /// standby replica.
     is_contested: bool,
     scrapes: Scrapes,
     /// The timestamp from which the series has no gap up to its newest sample. This saves a storage
@@ -71,7 +71,7 @@ impl SeriesState {
         Self {
             is_loaded: true,
             covered_from,
-            scrapes: Scrapes::from_stored_spacings(spacings),
+            scrapes: Scrapes::from_stored_sample_spacings(spacings),
             ..Self::default()
         }
     }
@@ -96,16 +96,16 @@ pub(super) enum Verdict {
     Fill,
     Drop,
     /// The sample is the newest of its series and duplicates no stored sample. It is stored only if
-    /// the caller calls [`PairSeries::switch_writer`].
+    /// the caller calls [`PairSeries::switch_writing_ha_replica`].
     Uncovered,
-    /// The sample is a staleness marker that confirms one deferred earlier from the replica writing
-    /// the series. It is stored at that earlier marker's timestamp.
+    /// The sample is a staleness marker, and the HA replica whose samples are stored has already
+    /// sent one that was held back. A marker is stored at the timestamp of the held-back one.
     EndAt(i64),
     /// The sample is a staleness marker that would end a series which another replica still
     /// scrapes.
     Disputed,
-    /// The sample cannot be decided yet, because it may duplicate a sample in a log entry that is
-    /// not applied yet.
+    /// Whether to store the sample cannot be decided yet, because it may duplicate a sample in a
+    /// Raft log entry that is not applied yet.
     Undecided,
 }
 
@@ -114,7 +114,7 @@ pub(super) enum Verdict {
 pub(super) struct PairSeries<'b> {
     pub(super) state: SeriesState,
     key: SeriesKey<'b>,
-    /// The series' slot, if it exists in the applied state.
+    /// The series' location in the head, if an applied log entry has already created the series.
     slot_id: Option<SlotId>,
     newest_applied: i64,
     /// The timestamp of the newest sample, including planned samples and those of this batch.
@@ -145,7 +145,7 @@ impl<'b> PairSeries<'b> {
             newest_applied,
             newest,
             in_batch: None,
-            is_in_flight: order.is_in_flight(),
+            is_in_flight: order.is_newest_sample_unapplied(),
         }
     }
 
@@ -161,41 +161,42 @@ impl<'b> PairSeries<'b> {
         self.newest == NEVER
     }
 
-    fn has_ended(&self) -> bool {
+    fn is_ended_by_staleness_marker(&self) -> bool {
         self.state.covered_from == ENDED
     }
 
-    pub(super) fn is_live(&self) -> bool {
-        !self.is_empty() && !self.has_ended()
+    pub(super) fn has_samples_and_is_not_stale(&self) -> bool {
+        !self.is_empty() && !self.is_ended_by_staleness_marker()
     }
 
     /// Returns whether the replica that writes the series has sent a staleness marker, stored or
     /// deferred, so that no further samples are expected from it.
-    pub(super) fn is_ended_by_writer(&self) -> bool {
-        self.has_ended() || self.deferred_marker_timestamp().is_some()
+    pub(super) fn has_writing_replica_sent_staleness_marker(&self) -> bool {
+        self.is_ended_by_staleness_marker() || self.deferred_staleness_marker_timestamp().is_some()
     }
 
     /// Returns the timestamp of the deferred staleness marker from the replica that writes the
     /// series, if there is one.
-    fn deferred_marker_timestamp(&self) -> Option<i64> {
+    fn deferred_staleness_marker_timestamp(&self) -> Option<i64> {
         self.state.scrapes.staleness_marker_timestamp(self.state.writer).filter(|end| *end > self.newest)
     }
 
     /// Returns whether some HA replica has sent a sample after `timestamp`, stored or not, and no
     /// staleness marker since.
-    pub(super) fn is_scraped_after(&self, timestamp: i64) -> bool {
+    pub(super) fn has_any_replica_scraped_after(&self, timestamp: i64) -> bool {
         self.state.scrapes.has_sample_after(timestamp)
     }
 
-    /// Returns whether some replica still scraped the series shortly before `timestamp`. A replica
-    /// that lags more has probably failed.
-    pub(super) fn was_scraped_shortly_before(&self, timestamp: i64) -> bool {
-        self.is_scraped_after(timestamp - 2 * self.state.min_sample_spacing() - FAILOVER_MS)
+    /// Returns whether some HA replica still scraped the series shortly before `timestamp`. A
+    /// replica whose last sample is older than that has probably failed.
+    pub(super) fn has_any_replica_scraped_shortly_before(&self, timestamp: i64) -> bool {
+        self.has_any_replica_scraped_after(timestamp - 2 * self.state.min_sample_spacing() - FAILOVER_MS)
     }
 
-    /// Returns whether a standby's sample can be dropped although it duplicates no stored sample:
-    /// the writing replica's next sample is not overdue, and if that never comes, the standby's
-    /// next sample leaves a gap of less than three scrape intervals.
+    /// Returns whether a standby HA replica's sample can be dropped although it duplicates no
+    /// stored sample. That is safe while the next sample of the replica being stored is not
+    /// overdue: even if it never arrives, the standby's next sample leaves a gap of less than three
+    /// scrape intervals.
     pub(super) fn can_skip_standby_sample(&self, timestamp: i64) -> bool {
         self.state.scrape_interval().is_some_and(|interval| {
             timestamp - self.newest < (2 * self.state.min_sample_spacing()).min(interval + FAILOVER_MS)
@@ -203,10 +204,10 @@ impl<'b> PairSeries<'b> {
     }
 
     /// Returns whether a sample at `timestamp` restarts a series that ended with a staleness
-    /// marker. A sample within one scrape interval of the marker stands in for a failed scrape
-    /// instead.
-    pub(super) fn is_restarted_at(&self, timestamp: i64) -> bool {
-        self.has_ended()
+    /// marker. A sample within one scrape interval of the marker does not: it replaces another HA
+    /// replica's failed scrape.
+    pub(super) fn does_sample_restart_stale_series(&self, timestamp: i64) -> bool {
+        self.is_ended_by_staleness_marker()
             && self.state.scrape_interval().is_some_and(|interval| timestamp > self.newest + interval)
     }
 
@@ -215,13 +216,13 @@ impl<'b> PairSeries<'b> {
         timestamp + self.state.scrape_interval().map_or(0, |_| self.state.min_sample_spacing())
     }
 
-    pub(super) fn is_written_by(&self, replica: ReplicaHash) -> bool {
+    pub(super) fn is_written_by_ha_replica(&self, replica: ReplicaHash) -> bool {
         self.state.writer == replica
     }
 
     /// Decides whether a sample from the HA `replica` is stored in this series, and updates the
     /// series' state.
-    pub(super) fn classify_sample(
+    pub(super) fn deduplicate_ha_sample(
         &mut self,
         (replica, is_active): (ReplicaHash, bool),
         (timestamp, value): (i64, SampleValue<'b>),
@@ -231,23 +232,25 @@ impl<'b> PairSeries<'b> {
         let is_marker = value.is_staleness_marker();
         self.state.scrapes.record_sample(replica, timestamp, is_marker);
         if is_marker
-            && let Some(verdict) = self.classify_staleness_marker((replica, is_active), (timestamp, value))
+            && let Some(verdict) =
+                self.deduplicate_ha_staleness_marker((replica, is_active), (timestamp, value))
         {
             return verdict;
         }
         if self.state.writer == replica && timestamp >= self.state.writer_since {
-            return self.classify_sample_from_writer(is_active, timestamp, value);
+            return self.deduplicate_sample_from_writing_replica(is_active, timestamp, value);
         }
 
-        // Detect the second sample of a series that got its first under an earlier leader. A sample
-        // closer than the default interval may instead be the other replica's first.
+        // Detect whether this is the second sample of a series whose first was stored under an
+        // earlier shard leader. A sample that follows by less than the default scrape interval may
+        // instead be the other HA replica's first sample.
         let is_second = is_active
             && self.state.writer == 0
             && self.state.scrape_interval().is_none()
             && timestamp >= self.newest.saturating_add(DEFAULT_INTERVAL_MS);
-        let is_end = is_active && is_marker && !self.has_ended();
+        let is_end = is_active && is_marker && !self.is_ended_by_staleness_marker();
         if self.is_empty() || (is_second || is_end) && timestamp > self.newest {
-            self.switch_writer(replica, timestamp, value);
+            self.switch_writing_ha_replica(replica, timestamp, value);
             return Verdict::Store;
         }
 
@@ -273,10 +276,14 @@ impl<'b> PairSeries<'b> {
         }
 
         if timestamp > self.newest {
-            return if is_marker && self.has_ended() { Verdict::Drop } else { Verdict::Uncovered };
+            return if is_marker && self.is_ended_by_staleness_marker() {
+                Verdict::Drop
+            } else {
+                Verdict::Uncovered
+            };
         }
-        // An out-of-order staleness marker is stored only if it ends gap-filling samples from the
-        // same replica.
+        // An out-of-order staleness marker is stored only if it follows samples with which the same
+        // HA replica has filled a gap in the series.
         if timestamp == self.newest
             || is_marker && (filler != replica || timestamp > filled_at + 2 * distance)
         {
@@ -294,32 +301,37 @@ impl<'b> PairSeries<'b> {
 
     /// Decides what to do with a staleness marker when that depends on whether another replica
     /// still scrapes the series. Returns `None` if the rules for ordinary samples apply.
-    fn classify_staleness_marker(
+    fn deduplicate_ha_staleness_marker(
         &mut self,
         (replica, is_active): (ReplicaHash, bool),
         (timestamp, marker): (i64, SampleValue<'b>),
     ) -> Option<Verdict> {
-        if !self.is_live() {
+        if !self.has_samples_and_is_not_stale() {
             return None;
         }
-        let is_scraped = self.was_scraped_shortly_before(timestamp);
-        if (is_active || self.is_written_by(replica)) && timestamp > self.newest {
+        let is_scraped = self.has_any_replica_scraped_shortly_before(timestamp);
+        if (is_active || self.is_written_by_ha_replica(replica)) && timestamp > self.newest {
             return is_scraped.then_some(Verdict::Disputed);
         }
-        let end = self.deferred_marker_timestamp().filter(|_| !is_scraped)?;
+        let end = self.deferred_staleness_marker_timestamp().filter(|_| !is_scraped)?;
         self.record_stored_sample(end, marker);
         Some(Verdict::EndAt(end))
     }
 
     /// Makes `replica` the HA replica whose samples are stored for this series, starting with the
     /// given sample.
-    pub(super) fn switch_writer(&mut self, replica: ReplicaHash, timestamp: i64, value: SampleValue<'b>) {
+    pub(super) fn switch_writing_ha_replica(
+        &mut self,
+        replica: ReplicaHash,
+        timestamp: i64,
+        value: SampleValue<'b>,
+    ) {
         let state = &mut self.state;
         (state.writer, state.writer_since, state.is_contested) = (replica, timestamp, false);
         self.record_stored_sample(timestamp, value);
     }
 
-    fn classify_sample_from_writer(
+    fn deduplicate_sample_from_writing_replica(
         &mut self,
         is_active: bool,
         timestamp: i64,
@@ -327,8 +339,8 @@ impl<'b> PairSeries<'b> {
     ) -> Verdict {
         let is_marker = value.is_staleness_marker();
         if timestamp <= self.newest {
-            // A staleness marker older than the newest sample is a retry of a deferred marker, so
-            // drop it.
+            // A staleness marker older than the newest sample was held back earlier and is being
+            // resent, so drop it.
             return if is_marker && timestamp < self.newest { Verdict::Drop } else { Verdict::Store };
         }
 
@@ -352,7 +364,7 @@ impl<'b> PairSeries<'b> {
         if value.is_staleness_marker() {
             self.state.covered_from = ENDED;
         } else {
-            if follows_gap || self.has_ended() {
+            if follows_gap || self.is_ended_by_staleness_marker() {
                 self.state.covered_from = timestamp;
             }
             self.in_batch = Some((timestamp, value));
@@ -424,7 +436,7 @@ fn is_counter(head: &Head, key: SeriesKey<'_>) -> bool {
         SeriesKey::New(labels) => Some(labels.clone()),
         SeriesKey::Slot((source, slot)) => {
             let slot = head.sources.get(source).and_then(|source| source.slots.get(slot as usize));
-            slot.filter(|slot| slot.is_defined()).map(|slot| head.series_labels(slot.series))
+            slot.filter(|slot| slot.was_ever_assigned_series()).map(|slot| head.series_labels(slot.series))
         }
     };
     labels.is_some_and(|labels| COUNTER_SUFFIXES.iter().any(|suffix| labels.metric_name().ends_with(suffix)))

@@ -1,5 +1,6 @@
-//! Looks up the stored sample at a timestamp, and its neighbours, for the planner. A sender that resends old data causes
-//! many adjacent lookups, so the pages of one group stay open between samples.
+//! Looks up the stored sample at a timestamp, and its neighbours, while a write is planned. A
+//! sender that resends old data causes many adjacent lookups, so the pages of one group of 64
+//! series stay open between samples.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ pub(in crate::shard) struct SampleLookup<'a> {
     shard: &'a Shard,
     head: &'a Head,
     spans: &'a Spans,
-    /// The source, page group and day that the loaded `pages` belong to.
+    /// The source (series of one target), group of 64 series and day that the loaded `pages` belong
+    /// to.
     open_group: Option<GroupDay>,
     /// `pages` includes every page with samples after this time, in ms.
     complete_after: i64,
@@ -33,7 +35,8 @@ pub(in crate::shard) struct SampleLookup<'a> {
     previous: (Option<GroupDay>, i64, Vec<OpenPage>),
     /// The open day files, by day.
     files: HashMap<i64, FileSeries>,
-    /// For each source, the slots and timestamps of its unflushed out-of-order samples, sorted.
+    /// For each source (the series of one target), the series slots and timestamps of its unflushed
+    /// out-of-order samples, sorted.
     unflushed: HashMap<u32, Vec<(u32, i64)>>,
 }
 
@@ -48,13 +51,14 @@ struct FileSeries {
     data: SeriesData,
 }
 
-/// Identifies the pages of one page group on one day: `(source, group, day)`.
+/// Identifies the storage pages of 64 adjacent series of one target on one day:
+/// `(source, group, day)`.
 type GroupDay = (u32, u32, i64);
 
 struct OpenPage {
     page: PageReader<Arc<[u8]>>,
     scratch: PageScratch,
-    /// The slot of the series whose decoded samples are in `data`.
+    /// The index, within its target, of the series whose decoded samples are in `data`.
     slot: Option<u32>,
     data: SeriesData,
 }
@@ -74,9 +78,9 @@ impl<'a> SampleLookup<'a> {
         }
     }
 
-    /// Returns the sample stored in a slot at `timestamp`. A corrupt page yields `None`: the sample
-    /// is then checked without that page when the entry is applied, and queries report the
-    /// corruption.
+    /// Returns the stored sample of the series `slot_id` at `timestamp`. A corrupt page yields
+    /// `None`: the sample is then checked without that page when the log entry is applied, and
+    /// queries report the corruption.
     pub(in crate::shard) fn find_sample(
         &mut self,
         slot_id: (u32, u32),
@@ -85,7 +89,7 @@ impl<'a> SampleLookup<'a> {
         self.find_sample_with_start_timestamp(slot_id, timestamp).map(|(stored, _)| stored)
     }
 
-    /// Returns the sample stored in a slot at `timestamp`, with its start timestamp.
+    /// Returns the stored sample of a series at `timestamp`, with its start timestamp.
     pub(super) fn find_sample_with_start_timestamp(
         &mut self,
         (source, slot): (u32, u32),
@@ -114,7 +118,7 @@ impl<'a> SampleLookup<'a> {
         };
 
         for closed in &state.closed {
-            if let Some(bits) = closed.tile.get(slot, timestamp)
+            if let Some(bits) = closed.tile.get_sample_bits(slot, timestamp)
                 && !self.head.is_sample_deleted(reference, closed.sequence, timestamp)
             {
                 let histogram =
@@ -123,11 +127,11 @@ impl<'a> SampleLookup<'a> {
                     histogram.map_or(StoredSample::Float(bits), |h| StoredSample::Histogram(Arc::clone(h)));
                 let start =
                     closed.extras.as_deref().map_or(0, |extras| extras.start_timestamp_at(slot, timestamp));
-                consider(closed.page_meta().precedence(), (stored, start));
+                consider(closed.page_meta().duplicate_sample_precedence(), (stored, start));
             }
         }
 
-        self.open_group_pages((source, slot / MAX_SERIES as u32), timestamp)?;
+        self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), timestamp)?;
         let head = self.head;
         if let Some((data, sequence)) =
             self.read_day_file(day_of(timestamp), (source, slot, reference), (timestamp, timestamp))
@@ -142,8 +146,8 @@ impl<'a> SampleLookup<'a> {
                 continue;
             }
             let Some(stored) = sample_at(open.read_series(slot)?, timestamp) else { continue };
-            if !self.head.is_sample_deleted(reference, open.page.meta().last_sequence.0, timestamp) {
-                consider(open.page.meta().precedence(), stored);
+            if !self.head.is_sample_deleted(reference, open.page.page_metadata().last_sequence.0, timestamp) {
+                consider(open.page.page_metadata().duplicate_sample_precedence(), stored);
             }
         }
 
@@ -153,12 +157,12 @@ impl<'a> SampleLookup<'a> {
             let histogram = out_of_order.extras.as_ref().and_then(|more| more.histogram.clone());
             let stored = histogram.map_or(StoredSample::Float(out_of_order.bits), StoredSample::Histogram);
             let start = out_of_order.extras.as_ref().map_or(0, |more| more.start);
-            consider(Precedence::out_of_order(LogIndex(out_of_order.sequence)), (stored, start));
+            consider(Precedence::for_out_of_order_samples(LogIndex(out_of_order.sequence)), (stored, start));
         }
         found.map(|(_, stored)| stored)
     }
 
-    /// Whether a slot has an in-order sample in `range`.
+    /// Whether the series `slot_id` has an in-order sample in `range`.
     pub(in crate::shard) fn has_in_order_sample(
         &mut self,
         slot_id: (u32, u32),
@@ -167,7 +171,7 @@ impl<'a> SampleLookup<'a> {
         self.newest_in_order_timestamp(slot_id, range).is_some()
     }
 
-    /// Whether a slot has an out-of-order sample in `range`.
+    /// Whether a series has an out-of-order sample in `range`.
     pub(super) fn has_out_of_order_sample(
         &mut self,
         (source, slot): (u32, u32),
@@ -189,9 +193,10 @@ impl<'a> SampleLookup<'a> {
         }
 
         (day_of(first)..=day_of(last)).any(|day| {
-            self.open_group_pages((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS)).is_some()
+            self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))
+                .is_some()
                 && self.pages.iter_mut().any(|open| {
-                    open.page.meta().is_out_of_order
+                    open.page.page_metadata().is_out_of_order
                         && open.page.min_time() <= last
                         && open.page.max_time() >= first
                         && open
@@ -201,8 +206,8 @@ impl<'a> SampleLookup<'a> {
         })
     }
 
-    /// Returns the timestamp of a slot's newest in-order sample in `range`. Out-of-order samples do
-    /// not count, so that a backfill is treated the same before and after a flush.
+    /// Returns the timestamp of a series' newest in-order sample in `range`. Out-of-order samples
+    /// do not count, so that a backfill is treated the same before and after a flush.
     pub(in crate::shard) fn newest_in_order_timestamp(
         &mut self,
         (source, slot): (u32, u32),
@@ -215,8 +220,8 @@ impl<'a> SampleLookup<'a> {
             timestamps.iter().copied().rfind(|t| !head.is_sample_deleted(reference, sequence, *t))
         };
 
-        // Tombstones do not apply to the open tile, because a deletion removes its samples
-        // directly.
+        // Tombstones do not apply to the open tile (buffer of recent samples), because a deletion
+        // removes its samples directly.
         let open = state.tile.iter().map(|tile| (tile, u64::MAX));
         let closed = state.closed.iter().rev().map(|closed| (&closed.tile, closed.sequence));
         for (tile, sequence) in open.chain(closed) {
@@ -234,9 +239,9 @@ impl<'a> SampleLookup<'a> {
             newest_visible(timestamps.get(within)?, sequence)
         };
         (day_of(first)..=day_of(last)).rev().find_map(|day| {
-            self.open_group_pages((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))?;
+            self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))?;
             let newest_of_page = |open: &mut OpenPage| {
-                let meta = open.page.meta();
+                let meta = open.page.page_metadata();
                 if meta.is_out_of_order || open.page.max_time() < first || open.page.min_time() > last {
                     return None;
                 }
@@ -269,7 +274,10 @@ impl<'a> SampleLookup<'a> {
         if !open.loaded.is_some_and(|(loaded_location, range)| {
             loaded_location == location && range.contains(first) && range.contains(last)
         }) {
-            let range = TimeRange::closed(first.saturating_sub(NEARBY_MS), last.saturating_add(NEARBY_MS));
+            let range = TimeRange::from_inclusive_bounds(
+                first.saturating_sub(NEARBY_MS),
+                last.saturating_add(NEARBY_MS),
+            );
             open.loaded = None;
             open.data.clear();
             open.reader.read_samples(location, range, None, &mut open.data).ok()?;
@@ -278,9 +286,9 @@ impl<'a> SampleLookup<'a> {
         Some((&open.data, file.record.sequence))
     }
 
-    /// Loads the in-memory and stored pages of a page group, from those containing `timestamp` to
-    /// the end of that day.
-    fn open_group_pages(&mut self, (source, group): (u32, u32), timestamp: i64) -> Option<()> {
+    /// Loads the in-memory and stored pages of a group of 64 series, from those containing
+    /// `timestamp` to the end of that day.
+    fn load_pages_of_series_group(&mut self, (source, group): (u32, u32), timestamp: i64) -> Option<()> {
         let day = day_of(timestamp);
         let wanted = (source, group, day);
         if self.open_group != Some(wanted) {
@@ -311,19 +319,19 @@ impl<'a> SampleLookup<'a> {
             add(Arc::clone(&page.content.bytes))?;
         }
 
-        let prefix = keys::group_prefix(day, self.shard.id, source, group);
+        let prefix = keys::slot_group_page_key_prefix(day, self.shard.id, source, group);
         // Create the cursor before reading the page time spans, so that they cover every page that
         // the cursor sees.
-        let mut cursor = self.shard.kv.cursor(Family::Pages);
-        let start = self.spans.scan_start(day, source, timestamp.saturating_sub(1));
+        let mut cursor = self.shard.kv.open_cursor(Family::Pages);
+        let start = self.spans.find_page_scan_start(day, source, timestamp.saturating_sub(1));
         if let Some(min_time) = start.min_time {
             cursor.seek(&keys::page_seek_key(&prefix, false, min_time));
-            while let Some((key, value)) = cursor.current_entry() {
+            while let Some((key, value)) = cursor.current_key_and_value() {
                 if !key.starts_with(&prefix) || PageKey::decode(key).is_none() {
                     break;
                 }
                 add(value.into())?;
-                cursor.advance();
+                cursor.move_to_next_key();
             }
         }
 
@@ -333,12 +341,13 @@ impl<'a> SampleLookup<'a> {
 }
 
 impl OpenPage {
-    /// Returns the samples of `slot`, or `None` if the page is corrupt.
+    /// Returns the samples of the series with index `slot`, or `None` if the storage page is
+    /// corrupt.
     fn read_series(&mut self, slot: u32) -> Option<&SeriesData> {
         if self.slot != Some(slot) {
             self.slot = None;
             self.data.clear();
-            if let Some(position) = self.page.position_of_slot(slot) {
+            if let Some(position) = self.page.series_position_of_slot(slot) {
                 self.page.read_series(position, TimeRange::ALL, &mut self.scratch, &mut self.data).ok()?;
             }
             self.slot = Some(slot);

@@ -23,16 +23,18 @@ pub(crate) struct BatchOutcome {
     /// The numbers of samples, histograms and exemplars that were stored, or were already stored
     /// with the same value.
     pub(crate) written: Counts,
-    /// The slot, timestamp and reason of each sample or exemplar rejected during apply.
+    /// The series, timestamp and reason of each sample or exemplar rejected while the log entry was
+    /// applied.
     pub(crate) rejected: Vec<(SlotId, i64, RejectReason)>,
-    /// Whether the whole batch was rejected because it was planned in an outdated epoch.
+    /// Whether the whole batch was rejected because it was planned in an outdated epoch (version of
+    /// the shard's key range).
     pub(crate) is_fenced: bool,
 }
 
 impl BatchOutcome {
     /// Returns the write report for a log entry that this replica did not plan. It has only counts,
     /// and no series refs or positions of rejected samples.
-    pub(crate) fn to_report(&self) -> ShardReport {
+    pub(crate) fn to_write_report(&self) -> ShardReport {
         let mut report = ShardReport { written: self.written, ..ShardReport::default() };
         if self.is_fenced {
             report.rejected.insert(RejectReason::Fenced, 1);
@@ -49,12 +51,12 @@ impl BatchOutcome {
 pub(crate) struct ApplyOutcome {
     pub(crate) header: EntryHeader,
     pub(crate) batches: Vec<BatchOutcome>,
-    /// Whether the entry was a write, whose outcome the planner is waiting for.
+    /// Whether the log entry was a write, whose outcome the leader's write planner is waiting for.
     pub(crate) is_write: bool,
     /// The number of staleness markers written.
     pub(crate) staleness_markers: u64,
     pub(crate) out_of_order_samples: u64,
-    /// The days that the entry's rows belong to.
+    /// The UTC days that the log entry's samples belong to.
     pub(crate) days: BTreeSet<i64>,
 }
 

@@ -11,7 +11,7 @@ use super::plan_order::{BatchOrder, SampleValue};
 use super::planner::{PendingBatch, PlanContext, PlanSample, Planner, Resolved};
 use crate::entry::{BatchHeader, ScrapeMarkRecord, SlotId};
 
-/// A batch and the progress of planning it.
+/// A write batch, and the progress of adding it to the log entry being planned.
 pub(in crate::shard) struct BatchPlan<'b> {
     batch: &'b ShardBatch,
     tenant: &'b TenantId,
@@ -24,18 +24,19 @@ pub(in crate::shard) struct BatchPlan<'b> {
     pending: PendingBatch,
 }
 
-/// The ref and slot of a series in a batch, if they are known yet.
+/// The series ref and the slot (position in the head) of a series in a write batch, if they are
+/// known yet.
 struct ResolvedSeries {
     reference: Option<u64>,
     slot_id: Option<SlotId>,
-    /// Whether the series exists in the applied state.
+    /// Whether the log entry that created the series has already been applied to the head.
     is_applied: bool,
 }
 
 impl Planner {
     /// Adds a write batch to the log entry being planned. Returns the batch's pending report, and
     /// whether any of its data is in the entry.
-    pub(in crate::shard) fn plan_batch(
+    pub(in crate::shard) fn add_batch_to_planned_entry(
         &mut self,
         context: &mut PlanContext<'_>,
         batch: &ShardBatch,
@@ -49,15 +50,15 @@ impl Planner {
             return Ok((PendingBatch::default(), false));
         };
         if self.is_from_former_target_owner(head, batch) {
-            return Ok((PendingBatch::rejected_as_fenced(self.incarnation, batch), false));
+            return Ok((PendingBatch::reject_batch_from_former_target_owner(self.incarnation, batch), false));
         }
 
         let tenant_number = head.find_tenant(tenant.as_str());
-        let resolved = self.resolve_series(head, batch, tenant, tenant_number)?;
+        let resolved = self.look_up_batch_series(head, batch, tenant, tenant_number)?;
 
         let order = BatchOrder::new(context, batch, tenant);
         let (oldest, newest) = order.accepted_times.clone().into_inner();
-        self.check_batch_need_not_wait(context, batch, &resolved, &order, lookup)
+        self.require_retry_if_batch_must_wait(context, batch, &resolved, &order, lookup)
             .map_err(ShardWriteError::Failed)?;
 
         let refs = vec![None; batch.series.len()];
@@ -97,7 +98,7 @@ impl Planner {
                 plan.order.accepted_times =
                     oldest.max(head.series_floors.retention_floor_for_series(tenant, &labels))..=newest;
             }
-            self.plan_series(
+            self.add_series_to_planned_entry(
                 context,
                 &mut plan,
                 (position, resolved),
@@ -108,8 +109,8 @@ impl Planner {
         }
 
         let BatchPlan { mut repeated, mark, mut pending, order, .. } = plan;
-        order.advance_window_and_report_anomalies(context, batch, tenant);
-        self.plan_exemplars(
+        order.advance_out_of_order_window_and_report_anomalies(context, batch, tenant);
+        self.add_new_exemplars_to_log_entry(
             context,
             batch,
             (oldest, newest),
@@ -120,12 +121,12 @@ impl Planner {
         pending.report.written = repeated;
 
         let mut samples = std::mem::take(&mut self.samples);
-        context.extras.set_float_slots(samples.iter().map(|s| (s.source, s.slot)));
-        self.push_rows(context, &mut samples);
-        context.push_histograms();
+        context.extras.record_series_with_float_samples(samples.iter().map(|s| (s.source, s.slot)));
+        self.add_sample_rows_to_log_entry(context, &mut samples);
+        context.add_histograms_to_log_entry();
         self.samples = samples;
         if let Some(mark) = &mark {
-            self.expect_staleness_markers(context, mark.target, &pending.slots);
+            self.record_target_may_get_staleness_markers(context, mark.target, &pending.slots);
         }
 
         let is_new = |item: &&MetricMetadata| !tenant_number.is_some_and(|t| head.metadata.contains(t, item));
@@ -139,7 +140,7 @@ impl Planner {
             pending.report.rejected.iter().map(|(reason, count)| (*reason as u8, *count)).collect();
         let tenant = tenant.as_str().to_owned();
         let starts = Vec::new();
-        context.builder.end_batch(&BatchHeader {
+        context.builder.finish_write_batch(&BatchHeader {
             already_applied: repeated,
             rejected,
             mark,
@@ -152,7 +153,7 @@ impl Planner {
 
     /// Adds the samples of the batch's series at `position` to the log entry being planned.
     /// `floats` and `histograms` are the index ranges of its samples in the batch.
-    fn plan_series(
+    fn add_series_to_planned_entry(
         &mut self,
         context: &mut PlanContext<'_>,
         plan: &mut BatchPlan<'_>,
@@ -177,8 +178,10 @@ impl Planner {
         let mut is_omitted = samples.is_empty() && histograms.is_empty();
         // A new series may be listed several times in the batch, so this plan may have created it
         // already.
-        let slot_id = series.slot_id.or_else(|| self.slot_created_in_plan(context, batch, position));
-        let mut float_order = self.series_order(context, position, slot_id, series.is_applied);
+        let slot_id =
+            series.slot_id.or_else(|| self.slot_of_series_created_in_log_entry(context, batch, position));
+        let mut float_order =
+            self.sample_ordering_state_for_series(context, position, slot_id, series.is_applied);
         // A batch lists floats and histograms separately, so the time order of each list is checked
         // on its own.
         let mut histogram_order = float_order;
@@ -201,7 +204,8 @@ impl Planner {
                 }
                 continue;
             }
-            let Some((source, slot)) = self.get_or_create_slot(context, plan, position, &mut series) else {
+            let Some((source, slot)) = self.get_or_create_series_slot(context, plan, position, &mut series)
+            else {
                 continue;
             };
             self.samples.push(PlanSample { source, slot, timestamp, bits });
@@ -223,7 +227,9 @@ impl Planner {
                 }
                 continue;
             }
-            let Some(slot) = self.get_or_create_slot(context, plan, position, &mut series) else { break };
+            let Some(slot) = self.get_or_create_series_slot(context, plan, position, &mut series) else {
+                break;
+            };
             let start = batch.histogram_starts.get(number).copied().unwrap_or(0);
             let is_applied_state_current =
                 !self.touched_sources.contains_key(&slot.0) && !context.sources.contains(&slot.0);
@@ -233,7 +239,7 @@ impl Planner {
         if let (Resolved::Pending { .. }, Some(ShardSeries::New { labels, .. })) =
             (resolved, batch.series.get(position))
         {
-            self.define_pending_series(context, plan.tenant, labels);
+            self.add_series_definition_to_log_entry(context, plan.tenant, labels);
         }
         if let Some(slot_id) = series.slot_id {
             self.planned_times.set_newest_timestamp(slot_id, float_order.newest.max(histogram_order.newest));
@@ -250,8 +256,9 @@ impl Planner {
         }
     }
 
-    /// Returns the slot of the series at `position`, creating the series if it is new.
-    fn get_or_create_slot(
+    /// Returns the slot (position in the head) of the batch's series at `position`, creating the
+    /// series if it is new.
+    fn get_or_create_series_slot(
         &mut self,
         context: &mut PlanContext<'_>,
         plan: &BatchPlan<'_>,

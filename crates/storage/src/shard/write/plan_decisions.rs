@@ -12,7 +12,7 @@ use crate::retention::SeriesFloors;
 use crate::shard::Shard;
 
 impl Shard {
-    pub(in crate::shard) fn plan_decision(
+    pub(in crate::shard) fn build_leader_decision_entry(
         &self,
         now_ms: i64,
         decision: impl FnOnce(&Head) -> Option<Decision>,
@@ -20,15 +20,15 @@ impl Shard {
         let mut planner = self.planner.lock();
         let state = self.state.read();
         match decision(&state.head) {
-            Some(decision) => decision.encode(&planner.next_entry_header(state.head.epoch, now_ms)),
+            Some(decision) => decision.encode(&planner.next_log_entry_header(state.head.epoch, now_ms)),
             None => Vec::new(),
         }
     }
 
-    /// Plans, on the leader, an entry that deletes the samples in `range` of the series of `tenant`
-    /// that currently match one of `selectors` (each a list of matchers). The entry is empty if
-    /// nothing matches.
-    pub fn plan_delete(
+    /// Builds, on the leader, a log entry that deletes the samples in `range` of the series of
+    /// `tenant` that currently match one of `selectors` (each a list of matchers). The entry is
+    /// empty if nothing matches.
+    pub fn build_delete_samples_entry(
         &self,
         tenant: &TenantId,
         selectors: &[Vec<Matcher>],
@@ -36,46 +36,50 @@ impl Shard {
         now_ms: i64,
     ) -> Result<Vec<u8>, StorageError> {
         let refs = self.refs_matching_selectors(tenant, selectors, range)?;
-        Ok(self.plan_decision(now_ms, |_| {
+        Ok(self.build_leader_decision_entry(now_ms, |_| {
             (!refs.is_empty()).then_some(Decision::Delete { refs, after: range.after, until: range.until })
         }))
     }
 
-    /// Plans, on the leader, a log entry that deletes the samples before `floor_ms` of all series
-    /// whose retention floor is at least `floor_ms`. Unless this is the only replica, an entry that
-    /// lowers a floor must be preceded by one such deletion for each of [`Shard::distinct_retention_floors`].
-    pub fn plan_delete_expired(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
+    /// Builds, on the leader, a log entry that deletes the samples before `floor_ms` of all series
+    /// whose retention floor (oldest kept timestamp) is at least `floor_ms`. Unless this is the
+    /// only replica, an entry that lowers a floor must be preceded by one such deletion for each of
+    /// [`Shard::distinct_retention_floors`].
+    pub fn build_delete_expired_samples_entry(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
         let until = floor_ms.saturating_sub(1);
-        self.plan_decision(now_ms, |_| Some(Decision::Delete { refs: Vec::new(), after: i64::MIN, until }))
+        self.build_leader_decision_entry(now_ms, |_| {
+            Some(Decision::Delete { refs: Vec::new(), after: i64::MIN, until })
+        })
     }
 
-    /// Plans, on the leader, an entry that sets the retention floor to `floor_ms`: older samples
-    /// are no longer read or accepted, and days that end before it may be dropped from disk at
-    /// once. Lowering the floor reveals the samples that are still stored. The entry is empty if
+    /// Builds, on the leader, a log entry that sets the retention floor to `floor_ms`: older
+    /// samples are no longer read or accepted, and days that end before it may be dropped from disk
+    /// at once. Lowering the floor reveals the samples that are still stored. The entry is empty if
     /// the floor is unchanged.
-    pub fn plan_retention_floor(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
-        self.plan_decision(now_ms, |head| {
+    pub fn build_retention_floor_entry(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
+        self.build_leader_decision_entry(now_ms, |head| {
             (floor_ms != head.floor).then_some(Decision::Retention { floor: floor_ms })
         })
     }
 
-    /// Plans, on the leader, an entry of data format 3 that sets the per-series retention floors.
-    /// The entry is empty if they are unchanged.
-    pub fn plan_series_floors(&self, floors: &SeriesFloors, now_ms: i64) -> Vec<u8> {
-        self.plan_decision(now_ms, |head| {
+    /// Builds, on the leader, a log entry of data format 3 that sets the per-series retention
+    /// floors (oldest kept timestamps). The entry is empty if they are unchanged.
+    pub fn build_per_series_retention_entry(&self, floors: &SeriesFloors, now_ms: i64) -> Vec<u8> {
+        self.build_leader_decision_entry(now_ms, |head| {
             (*floors != *head.series_floors).then(|| Decision::SeriesFloors(floors.clone()))
         })
     }
 
-    /// Plans, on the leader, an entry of data format 3 that retires up to `limit` sources whose
-    /// series have left memory. It also allows the days that are complete at `now_ms` to be sealed:
-    /// it closes their open tiles and advances the shard's clock, which does not move without
-    /// writes. The entry is empty if there is nothing to do.
-    pub fn plan_source_retirement(&self, limit: usize, now_ms: i64) -> Vec<u8> {
+    /// Builds, on the leader, a log entry of data format 3 that retires up to `limit` sources
+    /// (per-target sets of series) whose series have left memory. It also lets the days that are
+    /// complete at `now_ms` be written to day files: it closes their tiles (buffers of recent
+    /// samples) and advances the shard's replicated time, which does not move without writes. The
+    /// entry is empty if there is nothing to do.
+    pub fn build_retire_unused_targets_entry(&self, limit: usize, now_ms: i64) -> Vec<u8> {
         let mut planner = self.planner.lock();
         let head = &self.state.read().head;
         let window = self.config.late_window_ms;
-        let clock = head.clock_after_entry(now_ms);
+        let clock = head.shard_time_after_log_entry(now_ms);
         let is_complete = |day: i64| head.is_day_complete(day, window, clock);
 
         let oldest_days = head
@@ -89,12 +93,12 @@ impl Shard {
             self.days.unsealed_days().into_iter().chain(head.day_arrivals.days_with_delayed_samples());
         let completes_day =
             days.any(|day| is_complete(day) && !head.is_day_complete(day, window, head.clock));
-        let sources = planner.choose_sources_to_retire(head, limit);
+        let sources = planner.choose_empty_scrape_sources_to_remove(head, limit);
 
         if sources.is_empty() && closed.is_empty() && !completes_day {
             return Vec::new();
         }
-        Decision::Retire { sources, closed }.encode(&planner.next_entry_header(head.epoch, now_ms))
+        Decision::Retire { sources, closed }.encode(&planner.next_log_entry_header(head.epoch, now_ms))
     }
 
     /// Returns the current retention floor in ms, or `i64::MIN` if none was ever set.
@@ -102,26 +106,27 @@ impl Shard {
         self.state.read().head.floor
     }
 
-    /// Plans, on the leader, an entry that evicts up to `limit` series without a sample since
-    /// `idle_before_ms`. Imported samples count from their arrival.
+    /// Builds, on the leader, a log entry that evicts up to `limit` series without a sample since
+    /// `idle_before_ms` from the head. Imported samples count from their arrival.
     ///
-    /// Half a minute after an eviction, it instead plans the entry that settles the eviction; only
-    /// then are the series certain to leave memory. The entry is empty if there is nothing to do.
-    pub fn plan_evict_idle(&self, idle_before_ms: i64, limit: usize, now_ms: i64) -> Vec<u8> {
-        self.plan_evict_idle_and_ended(idle_before_ms, i64::MIN, limit, now_ms)
+    /// Half a minute after an eviction, it instead builds the entry that makes the eviction final;
+    /// only then are the series certain to leave memory. The entry is empty if there is nothing to
+    /// do.
+    pub fn build_evict_idle_series_entry(&self, idle_before_ms: i64, limit: usize, now_ms: i64) -> Vec<u8> {
+        self.build_evict_idle_and_stale_series_entry(idle_before_ms, i64::MIN, limit, now_ms)
     }
 
-    /// Plans an eviction like [`Shard::plan_evict_idle`], but also of series that ended with a
-    /// staleness marker before `ended_before_ms`.
-    pub fn plan_evict_idle_and_ended(
+    /// Builds a log entry like [`Shard::build_evict_idle_series_entry`] that also evicts series
+    /// that ended with a staleness marker before `ended_before_ms`.
+    pub fn build_evict_idle_and_stale_series_entry(
         &self,
         idle_before_ms: i64,
         ended_before_ms: i64,
         limit: usize,
         now_ms: i64,
     ) -> Vec<u8> {
-        self.plan_decision(now_ms, |head| {
-            if head.should_finalize_evictions(now_ms) {
+        self.build_leader_decision_entry(now_ms, |head| {
+            if head.should_finalize_series_evictions(now_ms) {
                 return Some(Decision::Evict { refs: Vec::new() });
             }
             let evictable = evictable_series(head, idle_before_ms, ended_before_ms).take(limit);
@@ -137,27 +142,34 @@ impl Shard {
         evictable_series(&self.state.read().head, i64::MIN, before_ms).count()
     }
 
-    /// Plans, on the leader, an entry that sets the shard's epoch and its inclusive range of
-    /// placement keys. Until the first such entry, the shard accepts batches of any epoch.
-    pub fn plan_placement_range(&self, epoch: Epoch, first_key: u64, last_key: u64, now_ms: i64) -> Vec<u8> {
-        self.plan_decision(now_ms, |_| {
+    /// Builds, on the leader, a log entry that sets the shard's epoch and its inclusive range of
+    /// placement keys (series hashes). Until the first such entry, the shard accepts batches of any
+    /// epoch.
+    pub fn build_shard_key_range_entry(
+        &self,
+        epoch: Epoch,
+        first_key: u64,
+        last_key: u64,
+        now_ms: i64,
+    ) -> Vec<u8> {
+        self.build_leader_decision_entry(now_ms, |_| {
             Some(Decision::Range { epoch: epoch.0, first: first_key, last: last_key })
         })
     }
 
-    /// Plans, on the leader, an entry that assigns buckets of scrape targets to a new owner. From
-    /// this call on, plans exclude writes by former owners. The entry is empty if the fence already
-    /// exists.
-    pub fn plan_fence(&self, fence: &Fence, now_ms: i64) -> Vec<u8> {
+    /// Builds, on the leader, a log entry (a fence) that assigns buckets of scrape targets to a new
+    /// owner. From this call on, the leader excludes writes by former owners. The entry is empty if
+    /// the fence already exists.
+    pub fn build_scrape_fence_entry(&self, fence: &Fence, now_ms: i64) -> Vec<u8> {
         let mut planner = self.planner.lock();
         let state = self.state.read();
-        if state.head.fences.contains_fence(fence) {
+        if state.head.fences.contains_scrape_fence(fence) {
             return Vec::new();
         }
-        // Enforce the fence in the planner immediately, because later plans do not wait for this
-        // entry to be applied.
-        planner.fences.add_fence(fence);
-        Decision::Fence(fence.clone()).encode(&planner.next_entry_header(state.head.epoch, now_ms))
+        // Enforce the fence against former scrapers immediately, because the leader builds later
+        // log entries without waiting for this one to be applied.
+        planner.fences.add_scrape_fence(fence);
+        Decision::Fence(fence.clone()).encode(&planner.next_log_entry_header(state.head.epoch, now_ms))
     }
 }
 

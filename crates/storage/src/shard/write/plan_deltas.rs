@@ -1,9 +1,10 @@
-//! Turns a batch of deltas into running totals, which are planned like any other samples. The
-//! stored samples are the only state, so a new leader continues the totals, and the log holds
-//! nothing that other versions would apply differently.
+//! Turns a batch of OTLP delta points into cumulative totals, which are written like any other
+//! samples. The stored samples are the only state, so a new leader continues the totals, and the
+//! Raft log holds nothing that other versions would apply differently.
 //!
-//! Each delta gets one sample, with its [`Receipt`], at the first free millisecond at or after its
-//! timestamp. A retry finds the receipt while searching for that millisecond.
+//! Each delta gets one sample, with a [`Receipt`] that identifies the delta, at the first free
+//! millisecond at or after its timestamp. A retry finds the receipt while searching for that
+//! millisecond.
 //!
 //! | the free millisecond | result |
 //! |---|---|
@@ -33,8 +34,9 @@ const MAX_GAP_MS: i64 = 2 * DAY_MS;
 /// How far a delta's sample may be shifted past the delta's timestamp to find an unused
 /// millisecond, in ms.
 const MAX_SHIFT_MS: i64 = 1000;
-/// How long before the first delta the initial zero may be placed. An earlier zero would be outside
-/// the usual ranges of `increase`, and might fall among the samples of a previous total.
+/// How long before a series' first OTLP delta the zero sample that starts its cumulative total may
+/// be placed. An earlier zero would be outside the usual ranges of `increase`, and might fall among
+/// the samples of a previous total.
 const MAX_ZERO_AGE_MS: i64 = 60_000;
 
 #[derive(Clone)]
@@ -57,8 +59,8 @@ impl Delta {
         (self.origin.age_ms > 0).then(|| self.timestamp - i64::from(self.origin.age_ms))
     }
 
-    fn receipt(&self) -> Receipt {
-        Receipt::for_delta(self.timestamp, self.origin, &self.value)
+    fn deduplication_receipt(&self) -> Receipt {
+        Receipt::from_otlp_delta_sample(self.timestamp, self.origin, &self.value)
     }
 }
 
@@ -66,7 +68,7 @@ impl Delta {
 struct DeltaSeries {
     /// The position of the series in the batch.
     position: usize,
-    /// The series' slot, if it has stored samples.
+    /// The series' slot in the shard's in-memory head, if it has stored samples.
     slot_id: Option<SlotId>,
     stored_until: i64,
     /// The timestamp of the newest sample, including those of this batch.
@@ -74,15 +76,15 @@ struct DeltaSeries {
     /// The cumulative total at the series' newest sample, or `None` if the next delta starts a new
     /// total.
     total: Option<StoredSample>,
-    /// The receipts of the deltas added so far from this batch, keyed by the timestamps of their
-    /// samples.
+    /// The receipts (identifiers for detecting retries) of the OTLP deltas added so far from this
+    /// batch, keyed by the timestamps of their samples.
     added: BTreeMap<i64, Receipt>,
-    /// The values of this batch's out-of-order deltas, which have a sample with their receipt but
-    /// are not added to the total yet.
+    /// The values of this batch's out-of-order OTLP deltas. Each has a sample that identifies it
+    /// for retries, but is not added to the cumulative total yet.
     out_of_order: Vec<StoredSample>,
 }
 
-/// Converts a batch of deltas into a batch of running totals.
+/// Converts a batch of OTLP delta points into a batch of cumulative totals.
 struct Accumulator<'a, 'b> {
     order: BatchOrder,
     lookup: &'a mut SampleLookup<'b>,
@@ -93,16 +95,20 @@ struct Accumulator<'a, 'b> {
 
 impl Planner {
     /// Converts a batch of OTLP deltas into cumulative totals, and plans those with
-    /// [`Planner::plan_batch`].
-    pub(in crate::shard) fn plan_deltas(
+    /// [`Planner::add_batch_to_planned_entry`].
+    pub(in crate::shard) fn plan_otlp_delta_write(
         &mut self,
         context: &mut PlanContext<'_>,
         batch: &ShardBatch,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(PendingBatch, bool), ShardWriteError> {
         let Some(tenant) = &batch.tenant else { return Ok((PendingBatch::default(), false)) };
-        let resolved =
-            self.resolve_series(context.head, batch, tenant, context.head.find_tenant(tenant.as_str()))?;
+        let resolved = self.look_up_batch_series(
+            context.head,
+            batch,
+            tenant,
+            context.head.find_tenant(tenant.as_str()),
+        )?;
 
         let mut cumulative = batch.clone();
         cumulative.ends.clear();
@@ -119,8 +125,9 @@ impl Planner {
                 Resolved::Unknown => (None, NEVER),
                 Resolved::Pending { .. } => return Err(ShardWriteError::Failed(in_flight())),
                 Resolved::Known { slot_id, .. } => {
-                    let series = self.series_order(context, position, Some(slot_id), true);
-                    if series.is_in_flight() {
+                    let series =
+                        self.sample_ordering_state_for_series(context, position, Some(slot_id), true);
+                    if series.is_newest_sample_unapplied() {
                         return Err(ShardWriteError::Failed(in_flight()));
                     }
                     (Some(slot_id).filter(|_| series.newest != NEVER), series.newest)
@@ -138,7 +145,7 @@ impl Planner {
         }
         let Accumulator { cumulative, totals, rejected, .. } = accumulator;
 
-        let (mut pending, is_in_entry) = self.plan_batch(context, &cumulative, lookup)?;
+        let (mut pending, is_in_entry) = self.add_batch_to_planned_entry(context, &cumulative, lookup)?;
         pending.report.totals = totals;
         for (position, timestamp, reason) in rejected {
             pending.add_rejection(position, timestamp, reason);
@@ -198,21 +205,22 @@ impl Accumulator<'_, '_> {
             slot_id,
             stored_until,
             newest: stored_until,
-            total: slot_id.and_then(|slot_id| self.stored_total(slot_id, stored_until)),
+            total: slot_id.and_then(|slot_id| self.stored_cumulative_total_at(slot_id, stored_until)),
             added: BTreeMap::new(),
             out_of_order: Vec::new(),
         };
 
         for delta in deltas {
-            if let Err(reason) = self.add_delta(&mut series, delta) {
+            if let Err(reason) = self.add_delta_unless_duplicate(&mut series, delta) {
                 self.rejected.push((position, delta.timestamp, reason));
             }
         }
 
         if let Some((first, others)) = series.out_of_order.split_first() {
-            let total = add_to_total(series.total.as_ref(), first);
-            let total = others.iter().fold(total, |total, delta| add_to_total(Some(&total), delta));
-            self.push_and_report_total(position, series.newest + 1, &total, Receipt::Empty);
+            let total = add_delta_to_cumulative_total(series.total.as_ref(), first);
+            let total =
+                others.iter().fold(total, |total, delta| add_delta_to_cumulative_total(Some(&total), delta));
+            self.push_and_report_cumulative_sample(position, series.newest + 1, &total, Receipt::Empty);
         }
 
         let batch = &mut self.cumulative;
@@ -220,20 +228,24 @@ impl Accumulator<'_, '_> {
     }
 
     /// Adds a delta, unless it is a retry of one that was already added.
-    fn add_delta(&mut self, series: &mut DeltaSeries, delta: &Delta) -> Result<(), RejectReason> {
+    fn add_delta_unless_duplicate(
+        &mut self,
+        series: &mut DeltaSeries,
+        delta: &Delta,
+    ) -> Result<(), RejectReason> {
         self.order.check_timestamp_bounds(delta.timestamp)?;
         let Some(timestamp) = self.find_free_timestamp(series, delta)? else { return Ok(()) };
         if timestamp > series.newest {
-            self.append_to_total(series, timestamp, delta);
+            self.append_cumulative_sample(series, timestamp, delta);
         } else if self.order.window.accepts_sample(timestamp, series.newest) {
-            let before = series.slot_id.and_then(|slot_id| self.total_before(slot_id, timestamp));
-            let unchanged = before.unwrap_or_else(|| zero_of_same_type(&delta.value));
-            self.push_sample(timestamp, &unchanged, delta.receipt());
+            let before = series.slot_id.and_then(|slot_id| self.cumulative_total_before(slot_id, timestamp));
+            let unchanged = before.unwrap_or_else(|| zero_sample_of_same_type(&delta.value));
+            self.push_sample(timestamp, &unchanged, delta.deduplication_receipt());
             series.out_of_order.push(delta.value.clone());
         } else {
             return Err(RejectReason::OutOfOrder);
         }
-        series.added.insert(timestamp, delta.receipt());
+        series.added.insert(timestamp, delta.deduplication_receipt());
         Ok(())
     }
 
@@ -244,7 +256,7 @@ impl Accumulator<'_, '_> {
         series: &DeltaSeries,
         delta: &Delta,
     ) -> Result<Option<i64>, RejectReason> {
-        let delta_receipt = delta.receipt();
+        let delta_receipt = delta.deduplication_receipt();
         for timestamp in delta.timestamp..delta.timestamp + MAX_SHIFT_MS {
             if let Some(added) = series.added.get(&timestamp) {
                 if added.identifies_same_delta(delta_receipt) {
@@ -258,10 +270,11 @@ impl Accumulator<'_, '_> {
                 Some((slot_id, self.lookup.find_sample_with_start_timestamp(slot_id, timestamp)?))
             });
             let Some((slot_id, (value, start))) = stored else { return Ok(Some(timestamp)) };
-            let is_retry = match Receipt::from_start_timestamp(start) {
+            let is_retry = match Receipt::decode_from_start_timestamp(start) {
                 Some(receipt) => receipt.identifies_same_delta(delta_receipt),
                 None => {
-                    timestamp == delta.timestamp && self.was_stored_without_receipt(slot_id, &value, delta)
+                    timestamp == delta.timestamp
+                        && self.is_delta_stored_by_older_version(slot_id, &value, delta)
                 }
             };
             if !is_retry {
@@ -272,7 +285,7 @@ impl Accumulator<'_, '_> {
             // is reported again, because the first attempt may have failed before the total was
             // forwarded.
             if self.lookup.has_in_order_sample(slot_id, timestamp..=timestamp) {
-                self.push_and_report_total(series.position, timestamp, &value, delta_receipt);
+                self.push_and_report_cumulative_sample(series.position, timestamp, &value, delta_receipt);
             } else {
                 self.push_sample(timestamp, &value, delta_receipt);
             }
@@ -281,11 +294,17 @@ impl Accumulator<'_, '_> {
         Err(RejectReason::DuplicateTimestamp)
     }
 
-    /// Returns whether `value` is the sample that a leader of an older version, which wrote no
-    /// delta receipts, stored for `delta` at its timestamp.
-    fn was_stored_without_receipt(&mut self, slot_id: SlotId, value: &StoredSample, delta: &Delta) -> bool {
-        let before = self.total_before(slot_id, delta.timestamp);
-        let includes_delta = is_same_value(value, &add_to_total(before.as_ref(), &delta.value));
+    /// Returns whether `value` is the sample that a leader of an older version stored for `delta`
+    /// at its timestamp. Those versions did not record which OTLP delta produced a sample.
+    fn is_delta_stored_by_older_version(
+        &mut self,
+        slot_id: SlotId,
+        value: &StoredSample,
+        delta: &Delta,
+    ) -> bool {
+        let before = self.cumulative_total_before(slot_id, delta.timestamp);
+        let includes_delta =
+            is_same_value(value, &add_delta_to_cumulative_total(before.as_ref(), &delta.value));
         // Older versions recorded an out-of-order delta only as an out-of-order sample, without
         // adding it to that sample's value.
         includes_delta || !self.lookup.has_in_order_sample(slot_id, delta.timestamp..=delta.timestamp)
@@ -293,7 +312,7 @@ impl Accumulator<'_, '_> {
 
     /// Adds an in-order `delta` to the series' cumulative total, and writes the result as a new
     /// sample at `timestamp`.
-    fn append_to_total(&mut self, series: &mut DeltaSeries, timestamp: i64, delta: &Delta) {
+    fn append_cumulative_sample(&mut self, series: &mut DeltaSeries, timestamp: i64, delta: &Delta) {
         if series.total.is_none() {
             // Without an initial zero, `increase` and aggregations would treat the first delta as
             // the counter's starting value.
@@ -301,29 +320,34 @@ impl Accumulator<'_, '_> {
                 (timestamp - MAX_ZERO_AGE_MS).max(*self.order.accepted_times.start()).max(series.newest + 1);
             let zero_at = delta.start_timestamp().map_or(earliest, |start| start.max(earliest));
             if zero_at < timestamp {
-                self.push_and_report_total(
+                self.push_and_report_cumulative_sample(
                     series.position,
                     zero_at,
-                    &zero_of_same_type(&delta.value),
+                    &zero_sample_of_same_type(&delta.value),
                     Receipt::Empty,
                 );
             }
         }
-        let total = add_to_total(series.total.as_ref(), &delta.value);
-        self.push_and_report_total(series.position, timestamp, &total, delta.receipt());
+        let total = add_delta_to_cumulative_total(series.total.as_ref(), &delta.value);
+        self.push_and_report_cumulative_sample(
+            series.position,
+            timestamp,
+            &total,
+            delta.deduplication_receipt(),
+        );
         (series.total, series.newest) = (Some(total), timestamp);
     }
 
     /// Returns the series' last in-order cumulative total before `timestamp`.
-    fn total_before(&mut self, slot_id: SlotId, timestamp: i64) -> Option<StoredSample> {
+    fn cumulative_total_before(&mut self, slot_id: SlotId, timestamp: i64) -> Option<StoredSample> {
         let before =
             self.lookup.newest_in_order_timestamp(slot_id, timestamp - MAX_GAP_MS..=timestamp - 1)?;
-        self.stored_total(slot_id, before)
+        self.stored_cumulative_total_at(slot_id, before)
     }
 
     /// Returns the stored cumulative total at `timestamp`, or `None` if there is none or it is not
     /// finite, as with a staleness marker.
-    fn stored_total(&mut self, slot_id: SlotId, timestamp: i64) -> Option<StoredSample> {
+    fn stored_cumulative_total_at(&mut self, slot_id: SlotId, timestamp: i64) -> Option<StoredSample> {
         match self.lookup.find_sample(slot_id, timestamp)? {
             StoredSample::Float(bits) if f64::from_bits(bits).is_finite() => Some(StoredSample::Float(bits)),
             StoredSample::Histogram(histogram) if histogram.sum.is_finite() => {
@@ -342,18 +366,18 @@ impl Accumulator<'_, '_> {
         match value {
             StoredSample::Float(bits) => {
                 batch.samples.push(Sample { timestamp, value: f64::from_bits(*bits) });
-                batch.starts.push(receipt.to_start_timestamp());
+                batch.starts.push(receipt.encode_as_start_timestamp());
             }
             StoredSample::Histogram(histogram) => {
                 batch.histograms.push((timestamp, Arc::clone(histogram)));
-                batch.histogram_starts.push(receipt.to_start_timestamp());
+                batch.histogram_starts.push(receipt.encode_as_start_timestamp());
             }
         }
     }
 
-    /// Adds a cumulative total to the batch as a sample with `receipt`, and lists it in the write
-    /// report without the receipt.
-    fn push_and_report_total(
+    /// Adds a cumulative total to the batch as a sample, with the `receipt` that identifies its
+    /// OTLP delta, and lists it in the write report without the receipt.
+    fn push_and_report_cumulative_sample(
         &mut self,
         position: usize,
         timestamp: i64,
@@ -372,7 +396,7 @@ impl Accumulator<'_, '_> {
 
 /// Returns the total after adding `delta`. The total restarts if the delta has another type or
 /// other bucket bounds.
-fn add_to_total(total: Option<&StoredSample>, delta: &StoredSample) -> StoredSample {
+fn add_delta_to_cumulative_total(total: Option<&StoredSample>, delta: &StoredSample) -> StoredSample {
     let continued = match (total, delta) {
         (Some(StoredSample::Float(a)), StoredSample::Float(b)) => {
             Some(StoredSample::Float((f64::from_bits(*a) + f64::from_bits(*b)).to_bits()))
@@ -385,7 +409,7 @@ fn add_to_total(total: Option<&StoredSample>, delta: &StoredSample) -> StoredSam
     continued.unwrap_or_else(|| delta.clone())
 }
 
-fn zero_of_same_type(value: &StoredSample) -> StoredSample {
+fn zero_sample_of_same_type(value: &StoredSample) -> StoredSample {
     match value {
         StoredSample::Float(_) => StoredSample::Float(0),
         StoredSample::Histogram(histogram) => {

@@ -15,12 +15,12 @@ use crate::head::source::Source;
 /// The start timestamps and histograms of a batch, buffered until its rows are built.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct ExtrasBuffer {
-    /// The start timestamps of the batch's floats. The first one for a slot and timestamp wins.
+    /// The start timestamps of the batch's floats. The first one for a series and timestamp wins.
     starts: HashMap<(u32, u32, i64), i64>,
-    /// The batch's histograms, each with whether it may be encoded against its series' applied
-    /// state, because no earlier pending write changes that state.
+    /// The batch's histograms, each with whether it may be encoded against its series' newest
+    /// histogram in the head, which requires that no earlier pending write changes that histogram.
     histograms: Vec<(HistogramRecord, bool)>,
-    /// The slots that also have floats in the batch. Filled only if the batch has histograms.
+    /// The series that have floats in the batch. Filled only if the batch also has histograms.
     float_slots: BTreeSet<SlotId>,
     row_starts: Vec<i64>,
     inherited: Vec<i64>,
@@ -53,16 +53,18 @@ impl ExtrasBuffer {
             .push((HistogramRecord { slot, timestamp, start, histogram }, is_applied_state_current));
     }
 
-    /// Records the slots of the batch's floats, which are applied before its histograms.
-    pub(in crate::shard) fn set_float_slots(&mut self, slots: impl Iterator<Item = SlotId>) {
+    /// Records which series have floats in the batch. The floats are applied before the batch's
+    /// histograms.
+    pub(in crate::shard) fn record_series_with_float_samples(&mut self, slots: impl Iterator<Item = SlotId>) {
         self.float_slots.clear();
         if !self.histograms.is_empty() {
             self.float_slots.extend(slots);
         }
     }
 
-    /// Encodes the start timestamps of the row that was just added to the entry. `applied` is the
-    /// applied state of the row's source, if the row is encoded relative to that state.
+    /// Encodes the start timestamps of the row (samples of one target at one timestamp) that was
+    /// just added to the log entry. `applied` is that target's current state in the head, if the
+    /// row is encoded relative to that state.
     pub(in crate::shard) fn encode_row_start_timestamps(
         &mut self,
         builder: &mut WriteBuilder,
@@ -80,16 +82,17 @@ impl ExtrasBuffer {
             &inherited[..]
         });
         let row = builder.rows.row_count() - 1;
-        if let Some(encoded) = RowStarts::from_starts(row, row_starts, inherited) {
+        if let Some(encoded) = RowStarts::from_start_timestamps(row, row_starts, inherited) {
             builder.rows.hash_start_timestamps(row_starts);
-            builder.records.push_starts(encoded);
+            builder.records.push_start_timestamps(encoded);
         }
     }
 }
 
 impl PlanContext<'_> {
-    /// Adds the batch's histograms to the entry, after its rows, and clears the batch's buffers.
-    pub(in crate::shard) fn push_histograms(&mut self) {
+    /// Adds the batch's histograms to the log entry, after its float samples, and clears the
+    /// batch's buffers.
+    pub(in crate::shard) fn add_histograms_to_log_entry(&mut self) {
         let mut histograms = std::mem::take(&mut self.extras.histograms);
         histograms.sort_by_key(|(record, _)| (record.timestamp, record.slot));
         for (record, is_applied_state_current) in &histograms {
@@ -110,9 +113,9 @@ impl PlanContext<'_> {
 }
 
 impl Planner {
-    /// Adds to the entry those exemplars of the batch that are new according to the applied state.
-    /// Counts the already stored ones in `repeated`.
-    pub(in crate::shard) fn plan_exemplars(
+    /// Adds to the log entry those exemplars of the batch that the head does not have yet. Counts
+    /// the already stored ones in `repeated`.
+    pub(in crate::shard) fn add_new_exemplars_to_log_entry(
         &self,
         context: &mut PlanContext<'_>,
         batch: &ShardBatch,
@@ -126,7 +129,8 @@ impl Planner {
             let position = *series as usize;
             let timestamp = exemplar.timestamp;
             let slot_id = pending.slots.get(position).copied().flatten();
-            let Some(slot_id) = slot_id.or_else(|| self.slot_created_in_plan(context, batch, position))
+            let Some(slot_id) =
+                slot_id.or_else(|| self.slot_of_series_created_in_log_entry(context, batch, position))
             else {
                 pending.add_rejection(position, timestamp, RejectReason::ExemplarWithoutSeries);
                 continue;

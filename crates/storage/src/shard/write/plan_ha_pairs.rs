@@ -1,5 +1,5 @@
-//! Plans a batch with series of HA pairs: drops the samples that duplicate another replica's, and
-//! plans the rest as usual.
+//! Plans the write of a batch with series from HA pairs of Prometheus servers: drops the samples
+//! that duplicate the other server's, and plans the rest like any other write.
 //!
 //! If one sample has to wait for the active replica, the whole batch is rejected and its router
 //! sends it again. The sender gets no response meanwhile, so its WAL is the buffer from which a
@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use model::seam::{HaPairStatus, ShardBatch, ShardSeries, ShardWriteError};
 use model::{Labels, STALE_NAN_BITS, Sample, SeriesRef, ShardId, TenantId};
 
-use super::ha_batch::{PairBatch, SeriesKey, group_entries_by_ha_pair};
+use super::ha_batch::{PairBatch, SeriesKey, group_batch_series_by_ha_pair};
 use super::ha_churn::{DeferredMarker, FirstSamples};
 use super::ha_dedup::PairDeduplicator;
 use super::ha_pair::{FAILOVER_MS, PairState};
@@ -31,9 +31,11 @@ const LOG_INTERVAL_MS: i64 = 60_000;
 /// The leader's deduplication state for all HA pairs of a shard.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct Pairs {
-    /// The state of each HA pair, with the leadership incarnation in which it was last used.
+    /// The deduplication state of each HA pair, with a number that identifies the period of shard
+    /// leadership in which it was last used.
     pairs: HashMap<(TenantId, Labels), (u64, PairState)>,
-    /// The HA deduplication state of each series, indexed by source and slot.
+    /// The HA deduplication state of each series, indexed by its source (target) and then by its
+    /// slot within that source.
     series: Vec<Vec<SeriesState>>,
     first_samples: FirstSamples,
     /// When the last warning about dropped samples of a lagging HA replica was logged, in ms.
@@ -41,13 +43,14 @@ pub(in crate::shard) struct Pairs {
 }
 
 impl Pairs {
-    /// Drops the per-series state, because it reflects planned samples that may never be applied.
-    pub(in crate::shard) fn clear_series_states(&mut self) {
+    /// Drops the HA deduplication state of all series, because it reflects planned writes that may
+    /// never be applied.
+    pub(in crate::shard) fn clear_series_dedup_states(&mut self) {
         self.series = Vec::new();
     }
 
-    pub(in crate::shard) fn pair_statuses(&self, shard: ShardId, now_ms: i64) -> Vec<HaPairStatus> {
-        let pairs = self.pairs.iter().filter(|(_, (_, state))| has_written_recently(state, now_ms));
+    pub(in crate::shard) fn ha_pair_statuses(&self, shard: ShardId, now_ms: i64) -> Vec<HaPairStatus> {
+        let pairs = self.pairs.iter().filter(|(_, (_, state))| has_ha_pair_written_recently(state, now_ms));
         pairs
             .map(|((tenant, pair), (_, state))| HaPairStatus {
                 tenant: tenant.clone(),
@@ -62,10 +65,10 @@ impl Pairs {
 
     /// Removes and returns the state of an HA pair, creating it if the pair is new. The caller puts
     /// it back after use.
-    fn take_pair_state(&mut self, key: &(TenantId, Labels), incarnation: u64, now_ms: i64) -> PairState {
+    fn take_ha_pair_state(&mut self, key: &(TenantId, Labels), incarnation: u64, now_ms: i64) -> PairState {
         let Some((used_in, mut state)) = self.pairs.remove(key) else {
             if self.pairs.len().is_power_of_two() {
-                self.pairs.retain(|_, (_, state)| has_written_recently(state, now_ms));
+                self.pairs.retain(|_, (_, state)| has_ha_pair_written_recently(state, now_ms));
             }
             return PairState::new(now_ms);
         };
@@ -75,11 +78,12 @@ impl Pairs {
         state
     }
 
-    /// Stores the series states and the deferred markers of a batch that has been planned.
-    fn save_batch_state(&mut self, tenant: &TenantId, batch: &PairBatch<'_>, planned: &PendingBatch) {
-        for (entry, state) in batch.series_states() {
+    /// Stores the per-series HA deduplication states and the deferred staleness markers of a batch
+    /// whose write has been planned.
+    fn save_batch_dedup_state(&mut self, tenant: &TenantId, batch: &PairBatch<'_>, planned: &PendingBatch) {
+        for (entry, state) in batch.series_deduplication_states() {
             if let Some(Some(slot_id)) = planned.slots.get(entry) {
-                self.set_series_state(*slot_id, state);
+                self.set_series_dedup_state(*slot_id, state);
             }
         }
         for (pair, entry, marker) in &batch.deferred_markers {
@@ -91,12 +95,12 @@ impl Pairs {
         }
     }
 
-    fn series_state(&self, (source, slot): SlotId) -> SeriesState {
+    fn series_dedup_state(&self, (source, slot): SlotId) -> SeriesState {
         let slots = self.series.get(source as usize);
         slots.and_then(|slots| slots.get(slot as usize)).copied().unwrap_or_default()
     }
 
-    fn set_series_state(&mut self, (source, slot): SlotId, state: SeriesState) {
+    fn set_series_dedup_state(&mut self, (source, slot): SlotId, state: SeriesState) {
         let source = source as usize;
         let slot = slot as usize;
         if self.series.len() <= source {
@@ -109,41 +113,47 @@ impl Pairs {
     }
 }
 
-fn has_written_recently(state: &PairState, now_ms: i64) -> bool {
+fn has_ha_pair_written_recently(state: &PairState, now_ms: i64) -> bool {
     now_ms.saturating_sub(state.last_seen_ms()) < PAIR_EXPIRY_MS
 }
 
 impl Planner {
     /// Deduplicates a batch with series of HA pairs, and plans the remaining samples with
-    /// [`Planner::plan_batch`].
-    pub(in crate::shard) fn plan_ha_pair_batch(
+    /// [`Planner::add_batch_to_planned_entry`].
+    pub(in crate::shard) fn deduplicate_and_plan_ha_batch(
         &mut self,
         context: &mut PlanContext<'_>,
         batch: &ShardBatch,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(PendingBatch, bool), ShardWriteError> {
-        let Some(tenant) = &batch.tenant else { return self.plan_batch(context, batch, lookup) };
-        let resolved =
-            self.resolve_series(context.head, batch, tenant, context.head.find_tenant(tenant.as_str()))?;
+        let Some(tenant) = &batch.tenant else {
+            return self.add_batch_to_planned_entry(context, batch, lookup);
+        };
+        let resolved = self.look_up_batch_series(
+            context.head,
+            batch,
+            tenant,
+            context.head.find_tenant(tenant.as_str()),
+        )?;
         let order = BatchOrder::new(context, batch, tenant);
         let mut dedup = PairBatch::new(batch, resolved, order, |position, resolved, key| {
             let slot_id = resolved.slot_id();
             let is_applied = matches!(resolved, Resolved::Known { .. });
-            let state = slot_id.map(|slot_id| self.pairs.series_state(slot_id)).unwrap_or_default();
+            let state = slot_id.map(|slot_id| self.pairs.series_dedup_state(slot_id)).unwrap_or_default();
             PairSeries::new(
                 (key, state),
-                &self.series_order(context, position, slot_id, is_applied),
+                &self.sample_ordering_state_for_series(context, position, slot_id, is_applied),
                 context.head,
                 lookup,
             )
         });
 
-        // Process all HA pairs even if one has to wait, so that their failover timeouts run
-        // concurrently.
+        // Process all HA pairs even if one has to wait for its active replica, so that their
+        // failover timeouts run concurrently.
         let mut is_decided = true;
-        for parts in group_entries_by_ha_pair(batch) {
+        for parts in group_batch_series_by_ha_pair(batch) {
             let key = (tenant.clone(), parts[0].replica.pair.clone());
-            let mut pair = self.pairs.take_pair_state(&key, self.incarnation, context.now_ms);
+            let mut pair = self.pairs.take_ha_pair_state(&key, self.incarnation, context.now_ms);
             let deduplicator =
                 PairDeduplicator::new(context, &mut dedup, &mut pair, &mut self.pairs.first_samples);
             is_decided &= deduplicator.deduplicate_samples(&parts, lookup).is_ok();
@@ -155,10 +165,10 @@ impl Planner {
 
         let (kept, dropped) = dedup.deduplicated_batch();
         context.is_filling_ha_gaps = dedup.gap_filling_samples > 0;
-        let planned = self.plan_batch(context, kept.as_ref().unwrap_or(batch), lookup);
+        let planned = self.add_batch_to_planned_entry(context, kept.as_ref().unwrap_or(batch), lookup);
         context.is_filling_ha_gaps = false;
         let (mut pending, is_in_entry) = planned?;
-        self.pairs.save_batch_state(tenant, &dedup, &pending);
+        self.pairs.save_batch_dedup_state(tenant, &dedup, &pending);
 
         let metrics = context.metrics;
         metrics.ha_deduplicated.inc_by(dropped.samples + dropped.histograms - dedup.too_late_samples);
@@ -181,7 +191,7 @@ impl Planner {
     /// Plans, as a separate batch, the deferred staleness markers that are due for the HA pairs in
     /// the `preceding` batch. A marker is written only if its series has received no further
     /// sample.
-    pub(super) fn plan_deferred_markers(
+    pub(super) fn plan_deferred_staleness_markers(
         &mut self,
         context: &mut PlanContext<'_>,
         preceding: &ShardBatch,
@@ -195,7 +205,7 @@ impl Planner {
                 continue;
             };
             let markers = std::iter::from_fn(|| {
-                pair.markers.pop_due_marker(pair.watermark.saturating_sub(FAILOVER_MS))
+                pair.markers.pop_due_staleness_marker(pair.watermark.saturating_sub(FAILOVER_MS))
             });
             due_markers.extend(markers.take(preceding.series.len() + EXTRA_MARKERS - due_markers.len()));
         }
@@ -203,13 +213,16 @@ impl Planner {
         let mut batch = ShardBatch::default();
         for DeferredMarker { timestamp, reference, newest, replica, .. } in due_markers {
             let Some(sid) = head.series.find_active_by_ref(reference) else { continue };
-            let slot_id = head.series.source_and_slot(sid);
-            let order = self.series_order(context, 0, Some(slot_id), true);
-            let key_and_state = (SeriesKey::Slot(slot_id), self.pairs.series_state(slot_id));
+            let slot_id = head.series.series_location_in_head(sid);
+            let order = self.sample_ordering_state_for_series(context, 0, Some(slot_id), true);
+            let key_and_state = (SeriesKey::Slot(slot_id), self.pairs.series_dedup_state(slot_id));
             let mut series = PairSeries::new(key_and_state, &order, head, lookup);
-            if series.newest == newest && series.is_live() && !series.is_scraped_after(timestamp) {
-                series.switch_writer(replica, timestamp, SampleValue::Float(STALE_NAN_BITS));
-                self.pairs.set_series_state(slot_id, series.state);
+            if series.newest == newest
+                && series.has_samples_and_is_not_stale()
+                && !series.has_any_replica_scraped_after(timestamp)
+            {
+                series.switch_writing_ha_replica(replica, timestamp, SampleValue::Float(STALE_NAN_BITS));
+                self.pairs.set_series_dedup_state(slot_id, series.state);
                 batch.known_series_checksum ^= head.series.labels_hash128(sid);
                 batch.series.push(ShardSeries::Known(SeriesRef(reference)));
                 batch.samples.push(Sample { timestamp, value: f64::from_bits(STALE_NAN_BITS) });
@@ -223,11 +236,11 @@ impl Planner {
         (batch.tenant, batch.epoch, batch.incarnation) =
             (Some(tenant.clone()), preceding.epoch, self.incarnation);
         (batch.min_timestamp, batch.max_timestamp) = (preceding.min_timestamp, preceding.max_timestamp);
-        match self.plan_batch(context, &batch, lookup) {
+        match self.add_batch_to_planned_entry(context, &batch, lookup) {
             Ok((planned, is_in_entry)) => is_in_entry.then_some(planned),
             Err(error) => {
                 tracing::warn!(%tenant, ?error, "failed to store the deferred staleness markers of an HA pair");
-                self.pairs.clear_series_states();
+                self.pairs.clear_series_dedup_states();
                 None
             }
         }

@@ -29,13 +29,14 @@ pub(in crate::shard) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of characters of a series' labels shown in a warning's example.
 const MAX_EXAMPLE_LABEL_CHARS: usize = 300;
 
-/// The newest planned timestamp of each series, by source and slot. It is needed because the leader
-/// plans log entries without waiting for earlier ones to be applied.
+/// The newest sample timestamp of each series in the log entries that the leader has built, by
+/// scrape source and series slot. It is needed because the leader builds entries without waiting
+/// for earlier ones to be applied.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct PlannedTimes(hashbrown::HashMap<u32, Vec<i64>>);
 
 impl PlannedTimes {
-    pub(super) fn remove_source(&mut self, source: u32) {
+    pub(super) fn remove_timestamps_of_scrape_source(&mut self, source: u32) {
         self.0.remove(&source);
     }
 
@@ -53,7 +54,7 @@ impl PlannedTimes {
     }
 }
 
-/// The value of a sample that is being planned.
+/// The value of a sample that the leader is about to add to a log entry.
 #[derive(Clone, Copy)]
 pub(in crate::shard) enum SampleValue<'a> {
     /// A float sample value, as its IEEE 754 bits.
@@ -62,7 +63,7 @@ pub(in crate::shard) enum SampleValue<'a> {
 }
 
 impl SampleValue<'_> {
-    fn equals_stored(self, stored: &StoredSample) -> bool {
+    fn equals_stored_sample(self, stored: &StoredSample) -> bool {
         match self {
             Self::Float(bits) => stored.equals_float(bits),
             Self::Histogram(histogram) => stored.equals_histogram(histogram),
@@ -97,7 +98,7 @@ pub(in crate::shard) struct SeriesOrder {
 
 impl SeriesOrder {
     /// Returns whether the series' newest sample is planned but not applied yet.
-    pub(in crate::shard) fn is_in_flight(&self) -> bool {
+    pub(in crate::shard) fn is_newest_sample_unapplied(&self) -> bool {
         self.newest > self.newest_applied
     }
 
@@ -130,7 +131,7 @@ impl SeriesOrder {
     /// as `up`. Two endpoints with the same target labels share these series, which distorts no
     /// rate. They are recognised by name only, because remote write batches and the pieces of a
     /// large scrape are not marked as scrapes.
-    fn is_scrape_report(&self, head: &Head) -> bool {
+    fn is_scrape_report_series(&self, head: &Head) -> bool {
         self.slot_id.is_some_and(|(source, slot)| {
             let labels = head.series_labels(head.sources[source].slots[slot as usize].series);
             model::SCRAPE_REPORT_NAMES.contains(&labels.metric_name())
@@ -142,8 +143,8 @@ impl SeriesOrder {
 pub(in crate::shard) struct BatchOrder {
     pub(in crate::shard) accepted_times: RangeInclusive<i64>,
     pub(in crate::shard) window: OutOfOrderWindow,
-    /// Whether interleaved samples are expected: deltas sum correctly in any order, and the standby
-    /// of an HA pair only fills gaps.
+    /// Whether samples between already stored ones are expected: delta samples sum correctly in any
+    /// order, and the standby of an HA pair only fills gaps.
     may_interleave: bool,
     is_rule_output: bool,
     /// The newest timestamp among the batch's in-order samples.
@@ -160,7 +161,7 @@ impl BatchOrder {
         let window = if batch.ignores_window {
             OutOfOrderWindow::UNLIMITED
         } else {
-            context.out_of_order.window_for_tenant(tenant, context.now_ms)
+            context.out_of_order.out_of_order_window_for_tenant(tenant, context.now_ms)
         };
         let may_interleave = batch.is_delta || context.is_filling_ha_gaps;
         let is_rule_output = batch.origin == WriteOrigin::Rule;
@@ -186,8 +187,8 @@ impl BatchOrder {
         Ok(())
     }
 
-    /// Returns true if a sample must be added to the entry, false if it succeeds without being
-    /// added, or the reason for rejecting it.
+    /// Returns true if a sample must be added to the log entry, false if it counts as written
+    /// without being added, or the reason for rejecting it.
     #[inline]
     pub(in crate::shard) fn admit_sample(
         &mut self,
@@ -199,14 +200,14 @@ impl BatchOrder {
     ) -> Result<bool, RejectReason> {
         self.check_timestamp_bounds(timestamp)?;
         if let Some(stored) = series.stored_sample(timestamp, lookup) {
-            return if value.equals_stored(&stored) {
+            return if value.equals_stored_sample(&stored) {
                 Ok(false)
             } else {
                 Err(RejectReason::DuplicateTimestamp)
             };
         }
-        // If another sample at this timestamp is planned but not applied yet, the conflict is
-        // resolved when the entry is applied.
+        // If another sample at this timestamp is in a log entry that is not applied yet, the
+        // conflict is resolved when the entry is applied.
         if timestamp >= series.newest {
             series.newest = timestamp;
             self.newest = self.newest.max(timestamp);
@@ -224,8 +225,8 @@ impl BatchOrder {
         lookup: &mut SampleLookup<'_>,
     ) -> Result<bool, RejectReason> {
         let lookback = context.out_of_order.lookback_ms;
-        // An aggregation that replaces the end of a series has deleted the later samples, so the
-        // series does not count as continued.
+        // A stream aggregation that rewrites the newest samples of its output series has deleted
+        // the later samples, so the series does not count as continuing after this timestamp.
         let is_replaced = self.is_rule_output
             && series.slot_id.is_some_and(|(source, slot)| {
                 context.head.sources[source].slots_with_newest_deleted.contains(&slot)
@@ -235,7 +236,7 @@ impl BatchOrder {
         let mut record =
             |anomaly| self.anomalies.entry(anomaly).or_insert((0, series.position, timestamp)).0 += 1;
         let is_between = continues && !is_marker && series.has_sample_before(timestamp, lookback, lookup);
-        if is_between && !self.may_interleave && !series.is_scrape_report(context.head) {
+        if is_between && !self.may_interleave && !series.is_scrape_report_series(context.head) {
             record(Anomaly::Interleaved);
         }
 
@@ -252,15 +253,16 @@ impl BatchOrder {
         Ok(true)
     }
 
-    /// Advances the tenant's out-of-order window, and reports the anomalies.
-    pub(in crate::shard) fn advance_window_and_report_anomalies(
+    /// Advances the tenant's out-of-order time window, and records the batch's sample ordering
+    /// anomalies as warnings.
+    pub(in crate::shard) fn advance_out_of_order_window_and_report_anomalies(
         self,
         context: &PlanContext<'_>,
         batch: &ShardBatch,
         tenant: &TenantId,
     ) {
         if self.window.length_ms.is_some() {
-            context.out_of_order.advance_window(tenant, self.newest, context.now_ms);
+            context.out_of_order.advance_out_of_order_window(tenant, self.newest, context.now_ms);
         }
         for (anomaly, (samples, position, timestamp)) in self.anomalies {
             let labels = match &batch.series[position] {
@@ -277,15 +279,22 @@ impl BatchOrder {
             let series = format!("{}{{{}}}", labels.metric_name(), others.join(", "));
             let example =
                 format!("sample at {timestamp} of {}", first_chars(&series, MAX_EXAMPLE_LABEL_CHARS));
-            context.out_of_order.record_anomaly(tenant, anomaly, samples, &example, context.now_ms);
+            context.out_of_order.record_out_of_order_anomaly(
+                tenant,
+                anomaly,
+                samples,
+                &example,
+                context.now_ms,
+            );
         }
     }
 }
 
 impl Planner {
-    /// Returns the ordering state of the series at `position` in a batch, whose slot is `slot_id`.
+    /// Returns the newest timestamps of the series at `position` in a write batch, which decide
+    /// whether its samples are in order. `slot_id` locates the series in the head.
     #[inline]
-    pub(in crate::shard) fn series_order(
+    pub(in crate::shard) fn sample_ordering_state_for_series(
         &self,
         context: &PlanContext<'_>,
         position: usize,
@@ -310,7 +319,7 @@ impl Planner {
     /// Fails with a retryable error, before any of the batch is planned, if one of its samples has
     /// to wait: for a flush that frees out-of-order capacity, or for an entry in flight that may
     /// hold the same sample from an earlier attempt.
-    pub(in crate::shard) fn check_batch_need_not_wait(
+    pub(in crate::shard) fn require_retry_if_batch_must_wait(
         &self,
         context: &PlanContext<'_>,
         batch: &ShardBatch,
@@ -330,9 +339,11 @@ impl Planner {
             from = until;
 
             let series = match *resolved {
-                Resolved::Known { slot_id, .. } => self.series_order(context, position, Some(slot_id), true),
+                Resolved::Known { slot_id, .. } => {
+                    self.sample_ordering_state_for_series(context, position, Some(slot_id), true)
+                }
                 Resolved::Pending { slot_id, .. } => {
-                    self.series_order(context, position, Some(slot_id), false)
+                    self.sample_ordering_state_for_series(context, position, Some(slot_id), false)
                 }
                 Resolved::Unknown => continue,
             };

@@ -13,7 +13,7 @@ use model::seam::{Counts, RejectReason, ShardBatch, ShardReport, ShardSeries, Sh
 use model::{Epoch, Labels, TenantId};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::apply_write::push_previous_row_bases;
+use super::apply_write::push_base_values_from_previous_row;
 use super::lookup::SampleLookup;
 use super::outcome::BatchOutcome;
 use super::plan_extras::ExtrasBuffer;
@@ -44,21 +44,23 @@ pub(crate) struct Planner {
     next_source: u32,
     /// The planned log entries that are not applied yet, oldest first.
     pending: VecDeque<PendingPlan>,
-    /// For each source, the number of the newest unapplied plan that writes samples to it.
+    /// For each scrape source, the sequence number of the newest unapplied log entry that writes
+    /// samples to it.
     pub(in crate::shard) touched_sources: HashMap<u32, u64>,
     new_series: HashMap<(TenantId, u128), PendingSeries>,
     new_sources: HashMap<(TenantId, u128), u32>,
     next_slot: HashMap<u32, u32>,
-    /// The sources that this leader has chosen to remove, in log entries that may not be applied
-    /// yet.
+    /// The scrape sources without series that this leader has chosen to remove, in log entries that
+    /// may not be applied yet.
     retiring: BTreeSet<u32>,
-    /// For each scrape target, the sources that its pending plans write to.
+    /// For each scrape target, the sources (series grouped by job and instance) that its unapplied
+    /// log entries write to.
     target_sources: HashMap<u64, BTreeSet<u32>>,
     pub(in crate::shard) samples: Vec<PlanSample>,
     pub(in crate::shard) planned_times: PlannedTimes,
     pub(in crate::shard) pairs: Pairs,
-    /// The fences against former owners of scrape targets that this leader has planned, but that
-    /// may not be applied yet.
+    /// The fences (log entries that reject writes from former owners of scrape targets) that this
+    /// leader has built, but that may not be applied yet.
     pub(in crate::shard) fences: Fences,
     /// The seeded bug `RetryAppendsTwice`: stored samples are not recognised.
     #[cfg(feature = "seeded_bugs")]
@@ -77,8 +79,8 @@ struct PendingPlan {
 #[derive(Debug, Default)]
 pub(in crate::shard) struct PendingBatch {
     pub(in crate::shard) report: ShardReport,
-    /// The slot of each series of the batch, used to map samples rejected during apply back to
-    /// their series.
+    /// The location in the head of each series of the batch, used to map samples that are rejected
+    /// when the log entry is applied back to their series.
     pub(in crate::shard) slots: Vec<Option<SlotId>>,
     /// The counts of the data dropped as duplicates of another HA replica's. They are reported as
     /// written, but are not in the log entry.
@@ -88,10 +90,10 @@ pub(in crate::shard) struct PendingBatch {
 #[derive(Clone, Debug)]
 struct PendingSeries {
     def: SeriesDef,
-    /// The key of the series' source, if that source is also new and must be defined together with
-    /// the series.
+    /// The hash of the series' scrape source (job and instance), if that source is also new and
+    /// must be defined together with the series.
     source_key: Option<u128>,
-    /// The number of the newest plan whose log entry defines the series.
+    /// The sequence number of the newest planned log entry that defines the series.
     plan: u64,
 }
 
@@ -113,11 +115,11 @@ impl PlanSample {
 /// The result of looking up a series of a batch.
 #[derive(Clone, Copy)]
 pub(in crate::shard) enum Resolved {
-    /// The series exists in the applied state.
+    /// The series already exists in the shard's head.
     Known { reference: u64, slot_id: SlotId },
-    /// The series is defined by a plan that is not applied yet.
+    /// The series is defined by a planned log entry that is not applied yet.
     Pending { reference: u64, slot_id: SlotId },
-    /// The series exists neither in the applied state nor in a pending plan.
+    /// The series exists neither in the shard's head nor in an unapplied log entry.
     Unknown,
 }
 
@@ -132,45 +134,50 @@ impl Resolved {
 
 impl Planner {
     /// Resets the planner at the start of a new period of leadership, identified by `incarnation`.
-    pub(in crate::shard) fn begin_term(&mut self, incarnation: u64) {
+    pub(in crate::shard) fn reset_for_new_leader_term(&mut self, incarnation: u64) {
         let next_ref = self.next_ref;
         let next_source = self.next_source;
-        // Keep the planned fences and source retirements, because their log entries may still be
-        // committed.
+        // Keep the planned fences against former target owners and the planned removals of scrape
+        // sources, because their log entries may still be committed.
         let fences = std::mem::take(&mut self.fences);
         let retiring = std::mem::take(&mut self.retiring);
         let mut pairs = std::mem::take(&mut self.pairs);
-        pairs.clear_series_states();
+        pairs.clear_series_dedup_states();
         *self = Self { incarnation, next_ref, next_source, fences, retiring, pairs, ..Self::default() };
     }
 
-    /// Chooses up to `limit` sources to retire. No pending plan refers to them, and no later one
-    /// will.
-    pub(super) fn choose_sources_to_retire(&mut self, head: &Head, limit: usize) -> Vec<u32> {
-        self.retiring.retain(|id| head.sources.is_active(*id));
-        let vacant =
-            head.sources.iter_with_ids().filter(|(_, source)| source.has_no_series()).map(|(id, _)| id);
+    /// Chooses up to `limit` scrape sources without series for removal. No unapplied log entry
+    /// refers to them, and no later one will.
+    pub(super) fn choose_empty_scrape_sources_to_remove(&mut self, head: &Head, limit: usize) -> Vec<u32> {
+        self.retiring.retain(|id| head.sources.exists_and_is_not_retired(*id));
+        let vacant = head
+            .sources
+            .iter_with_ids()
+            .filter(|(_, source)| source.has_no_series_in_memory())
+            .map(|(id, _)| id);
         let ids: Vec<u32> = vacant
-            .filter(|id| head.sources.is_active(*id) && !self.touched_sources.contains_key(id))
+            .filter(|id| {
+                head.sources.exists_and_is_not_retired(*id) && !self.touched_sources.contains_key(id)
+            })
             .take(limit)
             .collect();
         for id in &ids {
             self.retiring.insert(*id);
             self.next_slot.remove(id);
-            self.planned_times.remove_source(*id);
+            self.planned_times.remove_timestamps_of_scrape_source(*id);
         }
         self.new_sources.retain(|_, id| !self.retiring.contains(id));
         ids
     }
 
-    pub(in crate::shard) fn next_entry_header(&mut self, epoch: u64, now_ms: i64) -> EntryHeader {
+    pub(in crate::shard) fn next_log_entry_header(&mut self, epoch: u64, now_ms: i64) -> EntryHeader {
         self.next_plan += 1;
         EntryHeader { epoch, incarnation: self.incarnation, plan: self.next_plan, now_ms }
     }
 
-    /// Completes the write reports of plan `number` with the `outcomes` of applying its log entry,
-    /// and returns them. Returns `None` if another replica planned the entry.
-    pub(in crate::shard) fn complete_plan(
+    /// Completes and returns the write reports for the planned log entry `number`, given the
+    /// `outcomes` of applying it. Returns `None` if another replica planned the entry.
+    pub(in crate::shard) fn complete_write_reports_after_apply(
         &mut self,
         incarnation: u64,
         number: u64,
@@ -184,14 +191,15 @@ impl Planner {
         while self.pending.front().is_some_and(|p| p.number <= number) {
             let plan = self.pending.pop_front()?;
             if plan.number != number || outcomes.iter().any(|outcome| outcome.is_fenced) {
-                // This plan's samples will never be applied, so no later sample may wait for them
-                // or be out of order because of them.
+                // The samples of this planned log entry will never be applied, so no later sample
+                // may wait for them or be out of order because of them.
                 self.planned_times = PlannedTimes::default();
-                self.pairs.clear_series_states();
+                self.pairs.clear_series_dedup_states();
             }
             if plan.number == number {
-                reports =
-                    Some(plan.batches.into_iter().zip(outcomes).map(|(b, o)| b.into_report(o)).collect());
+                reports = Some(
+                    plan.batches.into_iter().zip(outcomes).map(|(b, o)| b.into_write_report(o)).collect(),
+                );
             }
         }
 
@@ -210,7 +218,7 @@ impl Planner {
 
     /// Builds one log entry for all `batches`, and decides for each batch whether it is in the
     /// entry, has nothing to commit, or is rejected.
-    pub(in crate::shard) fn plan_entry(
+    pub(in crate::shard) fn plan_log_entry_for_batches(
         &mut self,
         head: &Head,
         batches: &[Arc<ShardBatch>],
@@ -219,7 +227,7 @@ impl Planner {
         (out_of_order, metrics): (&OutOfOrderPolicy, &Metrics),
         lookup: &mut SampleLookup<'_>,
     ) -> Plan {
-        let entry_header = self.next_entry_header(head.epoch, now_ms);
+        let entry_header = self.next_log_entry_header(head.epoch, now_ms);
         let mut context = PlanContext {
             head,
             out_of_order,
@@ -243,9 +251,9 @@ impl Planner {
         let mut pending = Vec::new();
         for batch in batches {
             let plan = match (batch.is_delta, batch.replicas.is_empty()) {
-                (true, _) => Self::plan_deltas,
-                (false, false) => Self::plan_ha_pair_batch,
-                (false, true) => Self::plan_batch,
+                (true, _) => Self::plan_otlp_delta_write,
+                (false, false) => Self::deduplicate_and_plan_ha_batch,
+                (false, true) => Self::add_batch_to_planned_entry,
             };
             verdicts.push(match plan(self, &mut context, batch, lookup) {
                 Err(error) => PlannedBatch::Rejected(error),
@@ -253,7 +261,7 @@ impl Planner {
                 Ok((planned, true)) => {
                     let position = pending.len();
                     pending.push(planned);
-                    pending.extend(self.plan_deferred_markers(&mut context, batch, lookup));
+                    pending.extend(self.plan_deferred_staleness_markers(&mut context, batch, lookup));
                     PlannedBatch::InEntry(position)
                 }
             });
@@ -281,7 +289,7 @@ impl Planner {
 
     /// Looks up every series of the batch. Validates the refs of known series and the placement
     /// keys of new ones.
-    pub(in crate::shard) fn resolve_series(
+    pub(in crate::shard) fn look_up_batch_series(
         &self,
         head: &Head,
         batch: &ShardBatch,
@@ -301,7 +309,10 @@ impl Planner {
                         return Err(ShardWriteError::UnknownRefs);
                     }
                     checksum ^= head.series.labels_hash128(sid);
-                    Resolved::Known { reference: reference.0, slot_id: head.series.source_and_slot(sid) }
+                    Resolved::Known {
+                        reference: reference.0,
+                        slot_id: head.series.series_location_in_head(sid),
+                    }
                 }
                 ShardSeries::New { labels, key } => {
                     if head.range.is_some_and(|(first, last)| *key < first || *key > last) {
@@ -314,7 +325,7 @@ impl Planner {
                     match existing {
                         Some(sid) => Resolved::Known {
                             reference: head.series.series_ref(sid),
-                            slot_id: head.series.source_and_slot(sid),
+                            slot_id: head.series.series_location_in_head(sid),
                         },
                         None if self.new_series.is_empty() => Resolved::Unknown,
                         None => pending().map_or(Resolved::Unknown, |p| Resolved::Pending {
@@ -332,7 +343,8 @@ impl Planner {
         Ok(resolved)
     }
 
-    /// Assigns a ref, source and slot to a new series, and defines it in the entry.
+    /// Assigns a new series its ref (id), its scrape source and its slot (index) in that source,
+    /// and adds its definition to the log entry.
     pub(in crate::shard) fn create_series(
         &mut self,
         context: &mut PlanContext<'_>,
@@ -344,13 +356,13 @@ impl Planner {
         let head = context.head;
         let hash = labels.hash128();
         if let Some(p) = self.new_series.get(&(tenant.clone(), hash)).filter(|p| p.def.labels == *labels) {
-            // The series was already created by this plan.
+            // The series was already created for the log entry being built.
             let ref_and_slot = (p.def.reference, (p.def.source, p.def.slot));
-            self.define_pending_series(context, tenant, labels);
+            self.add_series_definition_to_log_entry(context, tenant, labels);
             return ref_and_slot;
         }
 
-        let source_key = source_key(labels, key);
+        let source_key = scrape_source_hash(labels, key);
         let existing_source = self
             .new_sources
             .get(&(tenant.clone(), source_key))
@@ -384,13 +396,14 @@ impl Planner {
         let def = SeriesDef { reference, source, slot, labels: labels.clone() };
         let source_key = is_new.then_some(source_key);
         self.new_series.insert((tenant.clone(), hash), PendingSeries { def, source_key, plan: 0 });
-        self.define_pending_series(context, tenant, labels);
+        self.add_series_definition_to_log_entry(context, tenant, labels);
         (reference, (source, slot))
     }
 
-    /// Returns the slot of the series at `position` if this plan created it for samples elsewhere
-    /// in the batch. Prometheus sends exemplars separately from the samples of their series.
-    pub(in crate::shard) fn slot_created_in_plan(
+    /// Returns the head slot of the batch's series at `position` if the log entry being built
+    /// created that series for samples elsewhere in the batch. Prometheus sends exemplars
+    /// separately from the samples of their series.
+    pub(in crate::shard) fn slot_of_series_created_in_log_entry(
         &self,
         context: &PlanContext<'_>,
         batch: &ShardBatch,
@@ -402,8 +415,9 @@ impl Planner {
         (series.plan == context.plan && def.labels == *labels).then_some((def.source, def.slot))
     }
 
-    /// Adds the definition of a series that is not applied yet to the entry, at most once.
-    pub(in crate::shard) fn define_pending_series(
+    /// Adds the definition of a series whose creation is not applied yet to the log entry being
+    /// built, at most once.
+    pub(in crate::shard) fn add_series_definition_to_log_entry(
         &mut self,
         context: &mut PlanContext<'_>,
         tenant: &TenantId,
@@ -418,35 +432,42 @@ impl Planner {
             && context.defined.insert(series.def.source)
         {
             let tenant = tenant.as_str().to_owned();
-            context.builder.define_source(&SourceDef { id: series.def.source, tenant, key });
+            context.builder.add_target_source_definition(&SourceDef { id: series.def.source, tenant, key });
         }
-        context.builder.define_series(&series.def);
+        context.builder.add_series_definition(&series.def);
     }
 
-    /// Groups a batch's float samples into rows (one per source and timestamp), and adds the rows
-    /// to the log entry.
-    pub(in crate::shard) fn push_rows(&self, context: &mut PlanContext<'_>, samples: &mut [PlanSample]) {
+    /// Groups a batch's float samples into rows (one per scrape source and timestamp), and adds the
+    /// rows to the log entry.
+    pub(in crate::shard) fn add_sample_rows_to_log_entry(
+        &self,
+        context: &mut PlanContext<'_>,
+        samples: &mut [PlanSample],
+    ) {
         if !samples.is_sorted_by_key(PlanSample::sort_key) {
             samples.sort_by_key(PlanSample::sort_key);
         }
         for row in samples.chunk_by(|a, b| (a.source, a.timestamp) == (b.source, b.timestamp)) {
             if row.windows(2).all(|pair| pair[0].slot < pair[1].slot) {
-                self.push_row(context, row);
+                self.add_sample_row_to_log_entry(context, row);
                 continue;
             }
-            // A slot has several samples at this timestamp. Use additional rows, so that apply
-            // handles them in order of arrival.
+            // A series has several samples at this timestamp. Put them into separate rows, so that
+            // they are applied in order of arrival.
             let by_slot = row.chunk_by(|a, b| a.slot == b.slot);
             let mut ranked: Vec<_> =
                 by_slot.flat_map(|slot_samples| slot_samples.iter().enumerate()).collect();
             ranked.sort_by_key(|(rank, _)| *rank);
             for same_rank in ranked.chunk_by(|a, b| a.0 == b.0) {
-                self.push_row(context, &same_rank.iter().map(|(_, sample)| **sample).collect::<Vec<_>>());
+                self.add_sample_row_to_log_entry(
+                    context,
+                    &same_rank.iter().map(|(_, sample)| **sample).collect::<Vec<_>>(),
+                );
             }
         }
     }
 
-    fn push_row(&self, context: &mut PlanContext<'_>, row: &[PlanSample]) {
+    fn add_sample_row_to_log_entry(&self, context: &mut PlanContext<'_>, row: &[PlanSample]) {
         let Some(&PlanSample { source, timestamp, .. }) = row.first() else { return };
         let PlanContext {
             head,
@@ -471,7 +492,7 @@ impl Planner {
         let mut has_same_slots = false;
         let base = match state {
             _ if *previous_source == Some(source) => {
-                push_previous_row_bases(slots, &previous.0, &previous.1, bases);
+                push_base_values_from_previous_row(slots, &previous.0, &previous.1, bases);
                 Base::Previous
             }
             Some(state) if first_in_entry => {
@@ -486,7 +507,7 @@ impl Planner {
         };
 
         let applied = state.filter(|_| matches!(base, Base::Applied { .. }));
-        builder.rows.push((source, timestamp), base, slots, has_same_slots, (bases, values));
+        builder.rows.encode_sample_row((source, timestamp), base, slots, has_same_slots, (bases, values));
         if extras.has_start_timestamps() {
             extras.encode_row_start_timestamps(builder, (source, timestamp), slots, applied);
         }
@@ -496,17 +517,17 @@ impl Planner {
         std::mem::swap(&mut previous.1, values);
     }
 
-    /// Records that applying this scrape may write staleness markers for `target`. Later plans must
-    /// then not encode rows against any source that the target writes to, whether in the applied
-    /// state or in pending plans.
-    pub(in crate::shard) fn expect_staleness_markers(
+    /// Records that applying this scrape may write staleness markers for `target`. Later log
+    /// entries must then not delta-encode samples against the last values of any scrape source that
+    /// the target writes to, whether in the head or in unapplied entries.
+    pub(in crate::shard) fn record_target_may_get_staleness_markers(
         &mut self,
         context: &mut PlanContext<'_>,
         target: u64,
         slots: &[Option<SlotId>],
     ) {
         let sources = self.target_sources.entry(target).or_default();
-        sources.extend(context.head.targets.sources_of_target(target));
+        sources.extend(context.head.targets.series_sources_of_scrape_target(target));
         sources.extend(slots.iter().flatten().map(|(source, _)| *source));
         context.sources.extend(sources.iter().copied());
     }
@@ -522,9 +543,9 @@ pub(in crate::shard) struct PlanContext<'a> {
     plan: u64,
     pub(in crate::shard) now_ms: i64,
     pub(in crate::shard) builder: WriteBuilder,
-    /// The sources that the log entry being built changes so far.
+    /// The scrape sources that the log entry being built changes so far.
     pub(in crate::shard) sources: BTreeSet<u32>,
-    /// The new sources whose definitions are already in the log entry being built.
+    /// The new scrape sources whose definitions are already in the log entry being built.
     defined: BTreeSet<u32>,
     /// The number of further out-of-order samples that the shard can hold. The batch that exhausts
     /// it is still accepted whole.
@@ -537,9 +558,10 @@ pub(in crate::shard) struct PlanContext<'a> {
     bases: Vec<u64>,
 }
 
-/// Returns the identity of a source within its tenant: a hash of job and instance or, for series
-/// without an instance, of the job and the top 8 bits of the placement key.
-pub(crate) fn source_key(labels: &Labels, key: u64) -> u128 {
+/// Returns the identity of a scrape source (the series of one target) within its tenant: a hash of
+/// job and instance or, for series without an instance, of the job and the top 8 bits of the
+/// placement key.
+pub(crate) fn scrape_source_hash(labels: &Labels, key: u64) -> u128 {
     let job = labels.get("job").unwrap_or("");
     let mut bytes = Vec::with_capacity(job.len() + 40);
     match labels.get("instance") {
@@ -557,7 +579,10 @@ pub(crate) fn source_key(labels: &Labels, key: u64) -> u128 {
 impl PendingBatch {
     /// Returns the result for a batch that is rejected entirely because another scraper owns its
     /// target.
-    pub(in crate::shard) fn rejected_as_fenced(incarnation: u64, batch: &ShardBatch) -> Self {
+    pub(in crate::shard) fn reject_batch_from_former_target_owner(
+        incarnation: u64,
+        batch: &ShardBatch,
+    ) -> Self {
         let refs = vec![None; batch.series.len()];
         let mut report = ShardReport { incarnation, refs, ..ShardReport::default() };
         // A rejected scrape without samples still counts as one rejection.
@@ -575,7 +600,7 @@ impl PendingBatch {
         }
     }
 
-    fn into_report(mut self, outcome: &BatchOutcome) -> ShardReport {
+    fn into_write_report(mut self, outcome: &BatchOutcome) -> ShardReport {
         if outcome.is_fenced {
             self.report.written = Counts::default();
             self.report.refs.fill(None);

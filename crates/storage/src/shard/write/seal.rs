@@ -1,29 +1,33 @@
-//! Encodes closed tiles into pages ("sealing"). This is slow and invisible to queries and the log,
-//! so it runs outside the shard's lock: on a dedicated thread, on the applying thread if the
-//! dedicated one is missing or lags, during maintenance, and before a flush.
+//! Encodes closed tiles (buffers of one target's recent samples) into storage pages ("sealing").
+//! This is slow and invisible to queries and the log, so it runs outside the shard's lock: on a
+//! dedicated thread, on the applying thread if the dedicated one is missing or lags, during
+//! maintenance, and before a flush.
 
 use parking_lot::RwLockWriteGuard;
 
 use crate::head::source::{BuiltPage, ClosedTile, TileScratch};
 use crate::shard::{Shard, State};
 
-/// The number of samples and slots of closed tiles that are sealed per lock acquisition.
+/// The amount of buffered head data, counted as samples plus series, that is encoded into storage
+/// pages per lock acquisition.
 const SEAL_BATCH_SIZE: usize = 1 << 15;
-/// How many times a flush tries to seal all closed tiles outside the lock, before it seals the rest
-/// under the lock.
+/// How many times a flush tries to encode all closed tiles (buffers of recent samples) outside the
+/// shard's lock, before it encodes the rest under the lock.
 const MAX_UNLOCKED_SEAL_ATTEMPTS: usize = 16;
 
 impl Shard {
-    /// Seals closed tiles into pages. The first call also makes the calling thread the shard's
-    /// sealer: applying entries then leaves sealing to it, and unparks it when tiles are closed.
-    pub fn seal_on_this_thread(&self) {
+    /// Encodes closed tiles (buffers of recent samples) into storage pages. The first call also
+    /// dedicates the calling thread to this: applying log entries then leaves the work to it, and
+    /// unparks it when tiles are closed.
+    pub fn encode_head_pages_as_dedicated_thread(&self) {
         self.sealer.get_or_init(std::thread::current);
-        self.seal_closed_tiles(usize::MAX, true);
+        self.encode_closed_tiles_into_pages(usize::MAX, true);
     }
 
-    /// Seals closed tiles into pages, until at least `min_size` samples and slots are done or none
-    /// are left. If another thread is sealing, returns at once unless `wait` is set.
-    pub(in crate::shard) fn seal_closed_tiles(&self, min_size: usize, wait: bool) {
+    /// Encodes closed tiles (buffers of recent samples) into storage pages, until at least
+    /// `min_size` samples plus series are done or none are left. If another thread is doing so,
+    /// returns at once unless `wait` is set.
+    pub(in crate::shard) fn encode_closed_tiles_into_pages(&self, min_size: usize, wait: bool) {
         let scratch = if wait { Some(self.sealing.lock()) } else { self.sealing.try_lock() };
         let Some(mut scratch) = scratch else { return };
 
@@ -35,7 +39,7 @@ impl Shard {
                 let mut size = 0;
                 for (id, nth) in with_occurrence_index(state.head.closed_queue.iter().copied()) {
                     let Some(tile) = state.head.sources[id].closed.get(nth) else { break };
-                    size += tile.tile.n_samples() + tile.tile.n_slots();
+                    size += tile.tile.n_samples() + tile.tile.n_series_slots();
                     tiles.push((id, tile.clone()));
                     if size >= SEAL_BATCH_SIZE {
                         break;
@@ -49,39 +53,41 @@ impl Shard {
             }
 
             let pages: Vec<Vec<BuiltPage>> =
-                tiles.iter().map(|(_, tile)| tile.to_pages(&mut scratch)).collect();
+                tiles.iter().map(|(_, tile)| tile.build_storage_pages(&mut scratch)).collect();
             let mut state = self.state.write();
             for ((id, tile), pages) in tiles.iter().zip(pages) {
-                // If a snapshot was installed meanwhile, the state has different tiles.
-                if !state.head.seal_tile(*id, &tile.tile, pages) {
+                // If a Raft snapshot was installed meanwhile, the head no longer has the tiles
+                // (sample buffers) that were encoded.
+                if !state.head.replace_closed_tile_with_pages(*id, &tile.tile, pages) {
                     break;
                 }
             }
 
             drop(state);
-            // The tiles are freed here, outside the lock.
+            // Free the encoded tiles (sample buffers) here, outside the shard's lock.
             drop(tiles);
         }
     }
 
-    /// Seals all closed tiles and returns the write-locked state.
-    pub(in crate::shard) fn seal_all_and_lock_state(&self) -> RwLockWriteGuard<'_, State> {
+    /// Encodes all closed tiles (buffers of recent samples) into storage pages, and returns the
+    /// shard's write-locked state.
+    pub(in crate::shard) fn encode_closed_tiles_and_lock_shard(&self) -> RwLockWriteGuard<'_, State> {
         for _ in 0..MAX_UNLOCKED_SEAL_ATTEMPTS {
-            self.seal_closed_tiles(usize::MAX, true);
+            self.encode_closed_tiles_into_pages(usize::MAX, true);
             let state = self.state.write();
             if state.head.closed_queue.is_empty() {
                 return state;
             }
         }
 
-        // Writes keep closing new tiles. Few were closed since the last attempt, so seal the rest
-        // under the lock.
+        // Writes keep closing new tiles (sample buffers). Few were closed since the last attempt,
+        // so encode the rest under the lock.
         let mut state = self.state.write();
         let mut scratch = TileScratch::default();
         while let Some(id) = state.head.closed_queue.front().copied() {
             let Some(tile) = state.head.sources[id].closed.first().cloned() else { break };
-            let pages = tile.to_pages(&mut scratch);
-            if !state.head.seal_tile(id, &tile.tile, pages) {
+            let pages = tile.build_storage_pages(&mut scratch);
+            if !state.head.replace_closed_tile_with_pages(id, &tile.tile, pages) {
                 break;
             }
         }

@@ -46,8 +46,9 @@ fn parse_firing_alerts(body: &[u8], filter: &[Matcher], now: i64) -> Result<Vec<
     let mut alerts = Vec::new();
     for rule_alert in response.data.alerts.into_iter().flatten().filter(|alert| alert.state == "firing") {
         let labels = Labels::from_pairs(&rule_alert.labels).map_err(|error| error.to_string())?;
-        let matches =
-            |matcher: &Matcher| alert::matches_value(matcher, labels.get(matcher.name()).unwrap_or_default());
+        let matches = |matcher: &Matcher| {
+            alert::matches_label_value(matcher, labels.get(matcher.name()).unwrap_or_default())
+        };
         if !filter.iter().all(|matcher| is_region_matcher(matcher) || matches(matcher)) {
             continue;
         }

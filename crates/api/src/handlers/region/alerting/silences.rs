@@ -1,5 +1,6 @@
-//! Silences over regions. One silence has the same ID in each region. Clients restrict it by [matchers](crate::handlers::region_matchers),
-//! which are stored as its [`SilenceScope`].
+//! Manages silences that span several regions. A silence has the same ID in each region. Clients
+//! restrict it to regions by [matchers](crate::handlers::region_matchers), which are stored as its
+//! [`SilenceScope`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +31,8 @@ fn silence_not_found_error() -> RequestRejection {
     RequestRejection::Message(StatusCode::NOT_FOUND, "silence not found".into())
 }
 
-/// Returns the names of the regions that sent `responses`. A federation contributes the names of
-/// its own regions.
+/// Returns the names of the regions that sent `responses`. For a nested federation, these are the
+/// names of the regions behind it.
 fn responding_regions<'r>(responses: &'r Responses<'_>) -> Vec<&'r str> {
     let names = |(source, data): &'r (&RegionSource, Value)| match data["regions"].as_array() {
         Some(nested) => nested.iter().filter_map(Value::as_str).collect(),
@@ -50,7 +51,7 @@ fn has_region_matcher(silence: &Value) -> bool {
 
 /// Removes the outdated ones from the regions' `versions` of a silence, and returns the latest
 /// version. Unexpired versions outrank expired ones, and originals outrank copies.
-fn retain_current_versions(versions: &mut Responses<'_>) -> Option<Value> {
+fn retain_current_silence_versions(versions: &mut Responses<'_>) -> Option<Value> {
     let is_live = |version: &Value| version["status"]["state"] != "expired";
     let rank = |version: &Value| (is_live(version), version["annotations"][alert::COPIED_FROM].is_null());
     let latest =
@@ -66,7 +67,7 @@ impl MultiRegionRequest {
     /// responded without the current version of the silence.
     fn displayed_silence_regions(&self, versions: &Responses<'_>, scope: &SilenceScope) -> Vec<String> {
         let is_current = |name: &String| versions.iter().any(|(source, _)| source.name == *name);
-        let missing = self.missing.region_names();
+        let missing = self.missing.missing_region_names();
         let lacks_silence = |name: &String| {
             let source = self.sources.iter().find(|source| source.name == *name);
             source.is_some_and(|source| {
@@ -85,7 +86,7 @@ impl MultiRegionRequest {
 
     /// Runs `request`, and concurrently fetches the names of the global alerts that each region
     /// evaluates.
-    async fn run_with_global_alert_names<T>(
+    async fn run_while_fetching_global_alert_names<T>(
         &self,
         request: impl Future<Output = T>,
     ) -> (T, GlobalAlertNames<'_>) {
@@ -93,7 +94,7 @@ impl MultiRegionRequest {
         for source in self.sources.iter().filter(|source| source.is_isobar && !source.is_federation) {
             calls.push(async move {
                 let call = AlertingCall::ListRegionSilences { known_version: None };
-                let response = source.call_alerting(&self.state, self.tenant.as_ref(), call).await;
+                let response = source.send_alertmanager_call(&self.state, self.tenant.as_ref(), call).await;
                 // Failures are ignored here: `request` already reports unavailable regions, and a
                 // region that runs an earlier version responds with 404.
                 let response = response.ok().filter(|response| response.status().is_success())?;
@@ -141,11 +142,11 @@ impl MultiRegionRequest {
         names: &GlobalAlertNames<'_>,
     ) -> Option<Vec<Matcher>> {
         let scope = silence.scope();
-        // No region matchers need to be added if a federation has already added them for its
-        // regions, or if this is a copy of a silence created within one region, whose matchers are
-        // complete.
+        // Add no region matchers to the silence if a nested federation has already added them for
+        // its regions, or if it is a copy of a silence created within one region, whose matchers
+        // are complete.
         let is_nested = matches!(&versions[..], [(source, version)] if source.is_federation && has_region_matcher(version));
-        if is_nested || silence.is_copy_from_peer() && scope.regions.is_empty() {
+        if is_nested || silence.is_copy_from_peer_region() && scope.regions.is_empty() {
             return Some(silence.matchers.clone());
         }
 
@@ -159,7 +160,7 @@ impl MultiRegionRequest {
         let is_everywhere =
             !is_restricted && self.sources.iter().filter(|source| source.is_isobar).all(covers);
 
-        let mut matchers = silence.authored_matchers();
+        let mut matchers = silence.user_written_matchers();
         matchers.retain(|matcher| !is_region_matcher(matcher));
         matchers.extend(build_region_matchers(
             &listed,
@@ -176,7 +177,7 @@ impl MultiRegionRequest {
         versions: &mut Responses<'_>,
         names: &GlobalAlertNames<'_>,
     ) -> Option<Value> {
-        let mut merged = retain_current_versions(versions)?;
+        let mut merged = retain_current_silence_versions(versions)?;
         let mut silence = silence_from_json(&merged).ok()?;
         silence.matchers = self.displayed_silence_matchers(&silence, versions, names)?;
         merged["matchers"] =
@@ -188,10 +189,10 @@ impl MultiRegionRequest {
     pub(super) async fn list_silences(&self) -> Result<Value, RequestRejection> {
         let filter = self.parse_filter_matchers()?;
         let mut by_id = BTreeMap::<String, Responses<'_>>::new();
-        let lists = self.send_to_regions(|source| {
-            Some(AlertingCall::ListSilences(self.list_filter_for(source, &["filter"])))
+        let lists = self.send_alertmanager_call_to_regions(|source| {
+            Some(AlertingCall::ListSilences(self.filter_params_for_region(source, &["filter"])))
         });
-        let (lists, names) = self.run_with_global_alert_names(lists).await;
+        let (lists, names) = self.run_while_fetching_global_alert_names(lists).await;
         for (source, mut list) in lists? {
             for silence in list.as_array_mut().into_iter().flatten() {
                 by_id.entry(silence["id"].to_string()).or_default().push((source, silence.take()));
@@ -217,13 +218,13 @@ impl MultiRegionRequest {
         Ok(silences.into())
     }
 
-    async fn send_for_silence_id(
+    async fn send_silence_request_to_regions(
         &self,
         id: &str,
         call_for: fn(String) -> AlertingCall,
     ) -> Result<Responses<'_>, RequestRejection> {
         validate_silence_id(id)?;
-        let responses = self.send_to_regions(|_| Some(call_for(id.to_owned()))).await?;
+        let responses = self.send_alertmanager_call_to_regions(|_| Some(call_for(id.to_owned()))).await?;
         if responses.is_empty() { Err(silence_not_found_error()) } else { Ok(responses) }
     }
 
@@ -234,8 +235,11 @@ impl MultiRegionRequest {
     /// Fetches a silence from all regions. Returns it merged for display, together with the current
     /// version of each region.
     async fn find_silence(&self, id: &str) -> Result<(Value, Responses<'_>), RequestRejection> {
-        let (versions, names) =
-            self.run_with_global_alert_names(self.send_for_silence_id(id, AlertingCall::GetSilence)).await;
+        let (versions, names) = self
+            .run_while_fetching_global_alert_names(
+                self.send_silence_request_to_regions(id, AlertingCall::GetSilence),
+            )
+            .await;
         let mut versions = versions?;
         Ok((
             self.merge_silence_versions(&mut versions, &names).ok_or_else(silence_not_found_error)?,
@@ -246,13 +250,13 @@ impl MultiRegionRequest {
     pub(super) async fn expire_silence(&self, id: &str) -> Result<Value, RequestRejection> {
         Ok(self.build_silence_change_response(
             id,
-            &self.send_for_silence_id(id, AlertingCall::ExpireSilence).await?,
+            &self.send_silence_request_to_regions(id, AlertingCall::ExpireSilence).await?,
         ))
     }
 
     pub(super) async fn create_or_update_silence(&self, request: Request) -> Result<Value, RequestRejection> {
         let mut silence = read_and_validate_silence(&self.state, request).await?;
-        silence.clear_scope();
+        silence.remove_scope_annotations();
         silence.validate().map_err(RequestRejection::bad_request)?;
         let new_id = new_silence_id(&self.params)?;
         let old_id = std::mem::take(&mut silence.id);
@@ -271,7 +275,7 @@ impl MultiRegionRequest {
 
         let created = self.create_silence(silence, &new_id).await?;
         if !created.is_empty() {
-            self.send_for_silence_id(&old_id, AlertingCall::ExpireSilence).await?;
+            self.send_silence_request_to_regions(&old_id, AlertingCall::ExpireSilence).await?;
         }
         self.build_post_silence_response(&new_id, &created)
     }
@@ -282,7 +286,7 @@ impl MultiRegionRequest {
         new_id: &str,
         silence_for: impl Fn(&RegionSource) -> Option<Silence>,
     ) -> Result<Responses<'_>, RequestRejection> {
-        self.send_to_regions(|source| {
+        self.send_alertmanager_call_to_regions(|source| {
             let silence = Box::new(silence_for(source)?);
             Some(AlertingCall::SetSilence { silence, new_id: new_id.to_owned() })
         })
@@ -303,7 +307,7 @@ impl MultiRegionRequest {
             let stored =
                 silence_from_json(stored).ok().filter(|_| source.is_selected_by_params(&self.params))?;
             let mut silence = changed.clone();
-            silence.inherit_scope_from(&stored);
+            silence.copy_scope_annotations_from(&stored);
             // Keep each region's own start time: it was set by that region's clock, and a different
             // one would make the region create a new silence.
             let starts_at = if keeps_start { stored.starts_at } else { changed.starts_at };
@@ -331,13 +335,14 @@ impl MultiRegionRequest {
         let is_target = |source: &RegionSource| {
             source.is_selected_by_params(&self.params) && matchers_select_region(&silence.matchers, source)
         };
-        // Federations are left out, because each assigns the silence to its own regions.
+        // Nested federations are left out, because each assigns the silence to the regions behind
+        // it.
         let direct = self.sources.iter().filter(|source| !source.is_federation && is_target(source));
         let regions: Vec<String> = direct.map(|source| source.name.clone()).collect();
 
         let mut stored = silence.clone();
         stored.matchers.retain(|matcher| !is_region_matcher(matcher));
-        stored.assign_to_regions(
+        stored.scope_silence_to_regions(
             regions,
             self.source_regions_for_new_silence(&silence.matchers),
             self.tenant.as_ref().map(TenantId::to_string),
@@ -367,8 +372,8 @@ impl MultiRegionRequest {
         created
     }
 
-    /// Copies a silence that none of its regions could store to the regions that evaluate global
-    /// rules, so that it still mutes the global alerts about its regions.
+    /// If none of a silence's target regions could store it, copies it to the regions that evaluate
+    /// global rules, so that it still mutes the global alerts about the target regions.
     async fn copy_silence_to_global_rule_regions(&self, silence: Silence, id: &str) -> Responses<'_> {
         let Some(region) = silence.scope().regions.into_iter().next() else { return Vec::new() };
         let now = self.state.clock.now_ms();
@@ -381,10 +386,10 @@ impl MultiRegionRequest {
         for source in
             SilenceRepair::default().repair_region_silences(&self.state, &self.sources, latest).await
         {
-            // The repair may have sent only other silences to the region, so check that the region
-            // has the new silence.
+            // Silence repair (synchronization between regions) may have sent only other silences to
+            // the region, so check that the region has the new silence.
             let call = AlertingCall::GetSilence(id.to_owned());
-            let response = source.call_alerting(&self.state, self.tenant.as_ref(), call).await;
+            let response = source.send_alertmanager_call(&self.state, self.tenant.as_ref(), call).await;
             if response.is_ok_and(|response| response.status().is_success()) {
                 copies.push((source, json!({"silenceID": id})));
             }
@@ -431,6 +436,6 @@ impl MultiRegionRequest {
                 "a change of a silence did not take effect in all regions"
             );
         }
-        json!({"silenceID": id, "regions": responding_regions(responses), "missingRegions": self.missing.region_names(), "warnings": warnings})
+        json!({"silenceID": id, "regions": responding_regions(responses), "missingRegions": self.missing.missing_region_names(), "warnings": warnings})
     }
 }

@@ -13,13 +13,14 @@ fn counter_sample(replica: &'static str, at: i64) -> RelayedSample {
 impl Node {
     /// Sends a request with these samples that arrives at `now`. Returns whether it is
     /// acknowledged.
-    fn send_relayed_request(&mut self, now: i64, samples: &[RelayedSample]) -> bool {
-        let mut request = replica_batch(
+    fn send_mixed_replica_write_request(&mut self, now: i64, samples: &[RelayedSample]) -> bool {
+        let mut request = build_ha_replica_batch(
             "",
             &samples.iter().map(|(_, at, bits)| ("x_total", *at, *bits)).collect::<Vec<_>>(),
         );
-        let replica_of =
-            |(replica, ..): &RelayedSample| replica_batch(replica, &[("x_total", 0, 0)]).replicas.remove(0);
+        let replica_of = |(replica, ..): &RelayedSample| {
+            build_ha_replica_batch(replica, &[("x_total", 0, 0)]).replicas.remove(0)
+        };
         request.replicas = samples.iter().map(replica_of).collect();
         self.now = START + now;
         match self.try_write_batch(request) {
@@ -38,13 +39,13 @@ fn requests_with_both_replicas_are_deduplicated_in_any_order() {
     for order in [[("a", 0), ("b", 7)], [("b", 7), ("a", 0)]] {
         let mut node = Node::new();
         for at in [0, 0, 15, 30, 30, 45] {
-            assert!(node.send_relayed_request(
+            assert!(node.send_mixed_replica_write_request(
                 (at + 8) * SECOND,
                 &order.map(|(replica, offset)| counter_sample(replica, at + offset))
             ));
         }
         assert_eq!(
-            (node.stored_sample_seconds("x_total"), node.active_replica()),
+            (node.stored_sample_seconds("x_total"), node.active_ha_replica()),
             (vec![0, 15, 30, 45], Some("a".into()))
         );
     }
@@ -58,41 +59,48 @@ fn a_backlog_with_a_gap_and_a_failed_scrape_is_stored_in_order() {
     let mut backlog = [0, 15, 90, 105, 135, 150].map(|at| counter_sample("a", at)).to_vec();
     backlog.push(("a", 120 * SECOND, STALE_NAN_BITS));
     backlog.extend((7..150).step_by(15).map(|at| counter_sample("b", at)));
-    assert!(node.send_relayed_request(150 * SECOND, &backlog));
+    assert!(node.send_mixed_replica_write_request(150 * SECOND, &backlog));
     assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 52, 67, 82, 105, 127, 150]);
 }
 
 #[test]
-fn replicas_that_alternate_in_one_queue_wait_only_once() {
+fn writes_of_ha_replicas_alternating_in_one_queue_are_held_back_only_once() {
     let mut node = node_with_steady_ha_pair();
-    assert!(!node.send_scrape("b", 67, 67) && node.send_scrape("b", 78, 67) && node.send_scrape("a", 78, 60));
-    assert!(node.send_scrape("a", 78, 75));
+    assert!(
+        !node.write_ha_replica_scrape("b", 67, 67)
+            && node.write_ha_replica_scrape("b", 78, 67)
+            && node.write_ha_replica_scrape("a", 78, 60)
+    );
+    assert!(node.write_ha_replica_scrape("a", 78, 75));
     for at in (90..300).step_by(15) {
-        assert!(node.send_scrape("a", at, at) && node.send_scrape("b", at, at - 8), "at {at}");
+        assert!(
+            node.write_ha_replica_scrape("a", at, at) && node.write_ha_replica_scrape("b", at, at - 8),
+            "at {at}"
+        );
     }
     let stored = node.stored_sample_seconds("x_total");
     assert!(stored[4..].windows(2).all(|pair| pair[1] - pair[0] == 15), "{stored:?}");
 }
 
 #[test]
-fn a_relayed_pair_fails_over_without_a_wait() {
+fn ha_pair_behind_a_write_relay_fails_over_without_delay() {
     let mut node = Node::new();
     for at in (0..10).step_by(2) {
-        assert!(node.send_relayed_request(
+        assert!(node.send_mixed_replica_write_request(
             (at + 1) * SECOND,
             &[counter_sample("a", at), counter_sample("b", at + 1)]
         ));
     }
-    assert!((11..30).step_by(2).all(|at| node.send_scrape("b", at, at)));
+    assert!((11..30).step_by(2).all(|at| node.write_ha_replica_scrape("b", at, at)));
     assert_eq!(node.stored_sample_seconds("x_total")[3..7], [6, 8, 13, 15]);
-    assert_eq!(node.active_replica().as_deref(), Some("b"));
+    assert_eq!(node.active_ha_replica().as_deref(), Some("b"));
 }
 
 /// A temporary fault of one Prometheus replica in the relay simulation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum ReplicaFault {
     Down,
-    /// The replica scrapes, and sends its samples later.
+    /// The Prometheus replica keeps scraping, but sends its samples late.
     Delayed,
     /// The replica's scrapes fail, and the first failure writes a staleness marker.
     Failing,
@@ -110,7 +118,11 @@ enum RequestComposition {
 
 impl RequestComposition {
     /// Builds a request from the first samples of `queue`.
-    fn build_request(self, queue: &VecDeque<RelayedSample>, size: usize) -> Vec<RelayedSample> {
+    fn build_write_request_from_queue(
+        self,
+        queue: &VecDeque<RelayedSample>,
+        size: usize,
+    ) -> Vec<RelayedSample> {
         let fits = |sample: &RelayedSample| self != Self::Alternating || sample.0 == queue[0].0;
         let mut request: Vec<_> = queue.iter().copied().take(size).take_while(fits).collect();
         match self {
@@ -128,7 +140,7 @@ proptest! {
     /// Only one replica is faulty in each period, so the target is scraped at all times. The relay
     /// has one ordered queue.
     #[test]
-    fn relayed_pair_yields_one_counter_and_does_not_block_its_relay(
+    fn ha_pair_behind_a_write_relay_is_deduplicated_without_blocking_the_relay(
         interval in prop::sample::select(vec![2, 5, 15, 60_i64]),
         (phase, skew_ms) in (0..60_i64, prop::sample::select(vec![-700, 0, 700_i64])),
         deadlines in prop::array::uniform3(1..6_i64),
@@ -176,11 +188,11 @@ proptest! {
 
             while !request.is_empty() || second % deadlines[2] == 0 && !queue.is_empty() {
                 if request.is_empty() {
-                    request = composition.build_request(&queue, size);
+                    request = composition.build_write_request_from_queue(&queue, size);
                     queue.drain(..request.len());
                 }
                 is_relay_known |= request.iter().any(|sample| sample.0 != request[0].0);
-                if !node.send_relayed_request(now, &request) {
+                if !node.send_mixed_replica_write_request(now, &request) {
                     prop_assert!(!is_relay_known, "held at {second} s: {request:?}");
                     held_seconds += 1;
                     break;
@@ -194,14 +206,15 @@ proptest! {
             }
         }
 
-        // Until the shard detects that a relay is in use, it also holds back requests to wait for a
-        // replica that is really down.
+        // Until the shard detects that the HA pair writes through a relay, it also holds back write
+        // requests to wait for a Prometheus replica that is really down.
         prop_assert!(held_seconds <= 11 * (1 + faults.len() + elections.len()), "held for {held_seconds} s");
 
         let interval = interval * SECOND;
         let stored = node.stored_samples("x_total");
         for (at, _) in stored.iter().filter(|(_, value)| value.is_nan()) {
-            // A new leader has no record yet that another replica still scrapes the series.
+            // A staleness marker may be stored only near an election: a new shard leader has no
+            // record yet that the other HA replica still scrapes the series.
             let is_after_election = elections.iter().any(|second| (second * SECOND - at).abs() <= interval + 25 * SECOND);
             prop_assert!(is_after_election, "absent after {at}: {stored:?}");
         }
